@@ -673,6 +673,11 @@ spec:
               keepaliveTime:
                 nullable: true
                 type: string
+              localASN:
+                format: uint32
+                minimum: 0.0
+                nullable: true
+                type: integer
               myASN:
                 format: uint32
                 minimum: 0.0
@@ -818,6 +823,11 @@ spec:
                 type: integer
               aggregationLengthV6:
                 format: int32
+                nullable: true
+                type: integer
+              asPathPrepend:
+                format: uint32
+                minimum: 0.0
                 nullable: true
                 type: integer
               communities:

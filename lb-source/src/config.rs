@@ -128,8 +128,8 @@ impl BgpEntry {
             unpooled: true,
             lengths: [32, 128],
             attributes: RouteAttributes {
-                local_pref: None,
                 communities: communities.collect(),
+                ..RouteAttributes::default()
             },
             ..RouteAdvertisement::default()
         };

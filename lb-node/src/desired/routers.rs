@@ -168,6 +168,8 @@ pub struct RouteAdvertisement {
 pub struct RouteAttributes {
     /// How much routers of the same autonomous system prefer it.
     pub local_pref: Option<u32>,
+    /// How many more times the AS path has the nodes' ASN, so that other routes are preferred.
+    pub prepends: u8,
     /// Marks that routers go by.
     pub communities: BTreeSet<RouteCommunity>,
 }

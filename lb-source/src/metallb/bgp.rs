@@ -47,6 +47,8 @@ pub struct BgpPeerSpec {
     pub my_asn: u32,
     #[serde(rename = "peerASN")]
     pub peer_asn: Option<u32>,
+    #[serde(rename = "localASN")]
+    pub local_asn: Option<u32>,
     #[serde(rename = "dynamicASN")]
     pub dynamic_asn: Option<String>,
     pub peer_address: Option<String>,
@@ -80,6 +82,7 @@ pub struct BgpAdvertisementSpec {
     pub aggregation_length: Option<i32>,
     pub aggregation_length_v6: Option<i32>,
     pub local_pref: Option<u32>,
+    pub as_path_prepend: Option<u32>,
     pub communities: Option<Vec<String>>,
     pub ip_address_pools: Option<Vec<String>>,
     pub ip_address_pool_selectors: Option<Vec<LabelSelector>>,

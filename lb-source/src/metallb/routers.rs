@@ -78,7 +78,8 @@ fn detection(spec: &BfdProfileSpec, about: &mut About<'_>) -> Option<Detection> 
     let minimum_ttl = number("minimumTtl", spec.minimum_ttl, 254, 1, 254);
     if spec.echo_mode == Some(true) {
         about.note(
-            "spec.echoMode is ignored: Naru sends no echo packets, and answers those of others",
+            "spec.echoMode and spec.echoInterval are not supported, so failures are detected by control \
+             packets alone; lower spec.receiveInterval and spec.transmitInterval instead",
         );
     }
     Some(Detection {
@@ -232,6 +233,9 @@ fn router(
     }
     let node_selectors = selectors("nodeSelectors", spec.node_selectors.as_ref(), about);
     let port = spec.peer_port.filter(|it| *it != 0).unwrap_or(PORT);
+    let local_asn = spec.local_asn.filter(|it| *it != 0).unwrap_or(spec.my_asn);
+    // A session by an interface is of IPv6 whatever it is for.
+    let single_stack = spec.dual_stack == Some(false) && interface.is_none();
     Some(Router {
         asn: asn?,
         interface: interface.cloned(),
@@ -244,10 +248,10 @@ fn router(
         password: password.map(Password),
         multihop: spec.ebgp_multi_hop.unwrap_or(false),
         restarts_gracefully: spec.graceful_restart.unwrap_or(false),
-        one_family: spec.disable_mp.unwrap_or(false),
+        one_family: single_stack || spec.disable_mp == Some(true),
         detection,
         node_selectors,
-        ..plain(SocketAddr::new(address?, port), 0, spec.my_asn)
+        ..plain(SocketAddr::new(address?, port), 0, local_asn)
     })
 }
 
@@ -290,6 +294,11 @@ pub(super) fn routes(
             about.read_in("spec.communities", value)
         });
         let communities = communities.collect();
+        let prepends = u8::try_from(spec.as_path_prepend.unwrap_or(0)).ok();
+        let prepends = prepends
+            .filter(|it| *it <= 10)
+            .ok_or_else(|| Objection::new("out of range", "use a number from 1 to 10"));
+        let prepends = about.read_in("spec.asPathPrepend", prepends).unwrap_or(0);
         let (names, labels) = (&spec.ip_address_pools, &spec.ip_address_pool_selectors);
         let advertisement = RouteAdvertisement {
             unpooled: false,
@@ -304,6 +313,7 @@ pub(super) fn routes(
             lengths,
             attributes: RouteAttributes {
                 local_pref: spec.local_pref.filter(|it| *it != 0),
+                prepends,
                 communities,
             },
         };

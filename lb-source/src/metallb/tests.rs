@@ -181,6 +181,32 @@ fn a_pool_that_nobody_announces_is_noted_and_so_is_what_has_no_effect() {
 }
 
 #[test]
+fn a_session_has_one_family_only_where_the_peer_says_so() {
+    for (fields, one) in [
+        ("peerAddress: 10.0.0.1", false),
+        ("peerAddress: 10.0.0.1, disableMP: true", true),
+        ("peerAddress: 10.0.0.1, dualStackAddressFamily: true", false),
+        ("peerAddress: 10.0.0.1, dualStackAddressFamily: false", true),
+        ("interface: eth0, dualStackAddressFamily: false", false),
+    ] {
+        let peer = object("BGPPeer", "it", &format!("myASN: 1, peerASN: 2, {fields}"));
+        assert_eq!(
+            read(&peer).desired.routers["it"].one_family,
+            one,
+            "{fields}"
+        );
+    }
+}
+
+#[test]
+fn what_bgp_cannot_do_is_named() {
+    let said = refused(&object("BGPAdvertisement", "it", "asPathPrepend: 11"));
+    assert!(said[0].contains("spec.asPathPrepend: out of"), "{said:?}");
+    let said = notes(&object("BFDProfile", "it", "echoMode: true"));
+    assert!(said[0].contains("spec.echoMode"), "{said:?}");
+}
+
+#[test]
 fn routers_are_read_and_what_they_are_told() {
     let bgp = |kind: &str, spec: &str| object(kind, "it", spec);
     let peer = "myASN: 64512, peerASN: 64513, peerAddress: 10.0.0.1, holdtime: 3s, holdTime: 1m30s, \

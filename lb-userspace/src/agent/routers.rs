@@ -139,6 +139,7 @@ fn routes(
                 let all = routes.entry(net.trunc()).or_default();
                 let more = &advertisement.attributes;
                 all.local_pref = all.local_pref.max(more.local_pref);
+                all.prepends = all.prepends.max(more.prepends);
                 all.communities.extend(&more.communities);
             }
         }

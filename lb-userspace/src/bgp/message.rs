@@ -208,12 +208,12 @@ pub(super) fn updates(
 
 /// The attributes that routes of both families have.
 fn common(attributes: &RouteAttributes, terms: &Terms) -> anyhow::Result<Vec<PathAttribute>> {
-    let path: &[u32] = match terms.internal {
-        true => &[],
-        false => &[terms.local_asn],
+    let asns = match terms.internal {
+        true => Vec::new(),
+        false => vec![terms.local_asn; 1 + usize::from(attributes.prepends)],
     };
     let sequence = AsPathSegmentType::AsSequence;
-    let path = match (path, terms.four_octets) {
+    let path = match (&asns[..], terms.four_octets) {
         ([], true) => AsPath::as4_path_segments([]),
         ([], false) => AsPath::as2_path_segments([]),
         (path, true) => AsPath::as4_path_segments([As4PathSegment::new(sequence, path)]),
@@ -228,7 +228,7 @@ fn common(attributes: &RouteAttributes, terms: &Terms) -> anyhow::Result<Vec<Pat
         PathAttributeValue::AsPath(path),
     ];
     if !terms.internal && !terms.four_octets && terms.local_asn > u16::MAX.into() {
-        let whole = As4PathSegment::new(sequence, [terms.local_asn]);
+        let whole = As4PathSegment::new(sequence, asns);
         values.push(PathAttributeValue::As4Path(As4Path::new([whole])));
     }
     if terms.internal {

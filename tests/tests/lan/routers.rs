@@ -40,12 +40,12 @@ spec: {communities: [{name: lab, value: '65010:7'}]}
 apiVersion: metallb.io/v1beta1
 kind: BGPAdvertisement
 metadata: {name: all, namespace: metallb-system}
-spec: {communities: [lab, 'large:65010:1:2']}
+spec: {communities: [lab, 'large:65010:1:2'], asPathPrepend: 1}
 ---
 apiVersion: metallb.io/v1beta2
 kind: BGPPeer
 metadata: {name: router, namespace: metallb-system}
-spec: {myASN: 4200000001, peerASN: 65010, peerAddress: 192.168.56.1, password: PASSWORD, connectTime: 1s,
+spec: {myASN: 7, localASN: 4200000001, peerASN: 65010, peerAddress: 192.168.56.1, password: PASSWORD, connectTime: 1s,
        bfdProfile: quick}
 ---
 apiVersion: metallb.io/v1beta1
@@ -330,9 +330,10 @@ fn frrouting(config: &str, password: &str) {
     serve_six(&scene);
     for route in ["ipv4 unicast 10.99.7.0/32", "ipv6 unicast fd00:99::/128"] {
         let show = format!("vtysh --vty_socket {dir} -c 'show bgp {route}'");
-        wait(&format!("{route} has its communities"), || {
+        wait(&format!("{route} has its attributes"), || {
             let said = scene.lab.node("client").sh(&show).unwrap_or_default();
-            said.contains("65010:7") && said.contains("65010:1:2")
+            let attributes = ["65010:7", "65010:1:2", " 4200000001 4200000001\n"];
+            attributes.iter().all(|it| said.contains(it))
         });
     }
 }
