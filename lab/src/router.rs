@@ -16,7 +16,7 @@ const ADVERTISED: &str = "\
 apiVersion: metallb.io/v1beta1
 kind: IPAddressPool
 metadata: {name: routed, namespace: metallb-system}
-spec: {addresses: [10.99.7.0/24]}
+spec: {addresses: [10.99.7.0/24, 'fd00:99::/124']}
 ---
 apiVersion: metallb.io/v1beta1
 kind: BGPAdvertisement
@@ -33,6 +33,7 @@ const BIRD: &str = "\
 router id 192.168.1.1;
 protocol device {}
 protocol kernel { ipv4 { export all; }; merge paths on; }
+protocol kernel { ipv6 { export all; }; merge paths on; }
 protocol bfd { interface \"*\" { min rx interval 100 ms; min tx interval 100 ms; }; }
 ";
 
@@ -66,7 +67,8 @@ spec:
             let _ = writeln!(
                 bird,
                 "protocol bgp {name} {{ local {router} as 64513; neighbor {address} as 64512; \
-                 passive on; bfd yes; error wait time 1, 1; ipv4 {{ import all; export none; }}; }}"
+                 passive on; bfd yes; error wait time 1, 1; ipv4 {{ import all; export none; }}; \
+                 ipv6 {{ import all; export none; }}; }}"
             );
         }
         cluster.manifests().write("routed.yaml", &peers)?;
@@ -88,10 +90,11 @@ spec:
 
     /// By how many nodes it leads to an address.
     pub fn ways(&self, cluster: &Cluster, address: IpAddr) -> Result<usize> {
+        let family = if address.is_ipv4() { 4 } else { 6 };
         let routes = cluster
             .lab()
             .node("lan")
-            .sh(&format!("ip route show {address}"))?;
+            .sh(&format!("ip -{family} route show {address}"))?;
         Ok(routes.matches("via ").count())
     }
 }

@@ -35,8 +35,16 @@ pub fn ask_here(port: u16, to: SocketAddr, patience: Duration) -> io::Result<Str
     Ok(String::from_utf8_lossy(&answer).into_owned())
 }
 
+/// This port at any address of the family of `to`.
+fn own(port: u16, to: SocketAddr) -> SocketAddr {
+    match to {
+        SocketAddr::V4(_) => ([0_u8; 4], port).into(),
+        SocketAddr::V6(_) => ([0_u8; 16], port).into(),
+    }
+}
+
 fn exchange(port: u16, to: SocketAddr, body: &[u8], patience: Duration) -> io::Result<Vec<u8>> {
-    let socket = UdpSocket::bind(("0.0.0.0", port))?;
+    let socket = UdpSocket::bind(own(port, to))?;
     socket.set_read_timeout(Some(patience))?;
     socket.connect(to)?;
     socket.send(body)?;
@@ -79,12 +87,7 @@ pub fn connect_here(port: u16, to: SocketAddr, patience: Duration) -> io::Result
     let socket = Socket::new(Domain::for_address(to), Type::STREAM, None)?;
     // Others may have the port towards other addresses.
     socket.set_reuse_address(true)?;
-    let any = if to.is_ipv4() {
-        [0_u8; 4].into()
-    } else {
-        [0_u8; 16].into()
-    };
-    socket.bind(&SocketAddr::new(any, port).into())?;
+    socket.bind(&own(port, to).into())?;
     socket.connect_timeout(&to.into(), patience)?;
     socket.set_read_timeout(Some(PATIENCE))?;
     socket.set_write_timeout(Some(PATIENCE))?;

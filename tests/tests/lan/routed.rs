@@ -5,7 +5,9 @@ use std::{
     time::Duration,
 };
 
-use naru_lab::{Cluster, ClusterOptions, PodKind, Protocol, Router, ServiceSpec, Topology};
+use naru_lab::{
+    Cluster, ClusterOptions, IpFamilies, PodKind, Protocol, Router, ServiceSpec, Topology,
+};
 
 use crate::{
     probe,
@@ -15,17 +17,39 @@ use crate::{
 /// Connections that stay open.
 const CONNECTIONS: usize = 1_000;
 
+/// The same pods over IPv6.
+const SIX: &str = "\
+apiVersion: v1
+kind: Service
+metadata: {name: six}
+spec:
+  type: LoadBalancer
+  ipFamilies: [IPv6]
+  ports: [{name: t, port: 80}, {name: u, port: 80, protocol: UDP}]
+---
+apiVersion: discovery.k8s.io/v1
+kind: EndpointSlice
+metadata: {name: six-1, labels: {kubernetes.io/service-name: six}}
+addressType: IPv6
+ports: [{name: t, port: 3000}, {name: u, port: 3000, protocol: UDP}]
+endpoints:
+";
+
+/// Where clients find the pods, in each family.
+fn frontends() -> [SocketAddr; 2] {
+    ["10.99.7.0:80", "[fd00:99::]:80"].map(|it| it.parse().unwrap())
+}
+
 struct Site {
     cluster: Cluster,
-    service: ServiceSpec,
     router: Router,
 }
 
 impl Site {
     /// An agent on every node but the last, which is to join.
     fn start(nodes: u8) -> Self {
-        let mut topology = Topology::routed(nodes);
-        topology.add_pods("nest-server", PodKind::Echo, 3000, 6);
+        let mut topology = Topology::routed(nodes).with_ip_families(IpFamilies::DualStack);
+        topology.add_pods("nest-server", PodKind::EchoDual, 3000, 6);
         let last = topology.nodes.last().unwrap().name.clone();
         let service = ServiceSpec::new("web", [10, 99, 7, 0].into(), 80, 3000);
         let service = service.annotated("metallb.io/allow-shared-ip", "web");
@@ -33,22 +57,24 @@ impl Site {
             name: "datagrams".to_owned(),
             ..service.clone().over(Protocol::Udp)
         };
-        let options = ClusterOptions::new(naru()).services([service.clone(), datagrams]);
+        let options = ClusterOptions::new(naru()).services([service, datagrams]);
         let options = options.args(["--max-flows", "16384"]).without(&last);
-        let cluster = Cluster::start(topology, &options).unwrap();
-        let router = Router::start(&cluster).unwrap();
-        Self {
-            cluster,
-            service,
-            router,
+        let mut six = SIX.to_owned();
+        for pod in topology.pods.iter().filter(|it| it.node != last) {
+            let (ip, node) = (IpFamilies::Ipv6.primary(pod.address), &pod.node);
+            six += &format!("- {{addresses: ['{ip}'], nodeName: {node}}}\n");
         }
+        let cluster = Cluster::start(topology, &options).unwrap();
+        cluster.manifests().write("six.yaml", &six).unwrap();
+        let router = Router::start(&cluster).unwrap();
+        Self { cluster, router }
     }
 
-    /// Waits until the router leads to the address by so many nodes.
+    /// Waits until the router leads to the addresses by so many nodes.
     fn has_ways(&self, count: usize) {
         wait(&format!("the router knows {count} ways"), || {
-            let ways = self.router.ways(&self.cluster, self.service.address.into());
-            ways.unwrap() == count
+            let ways = |to: SocketAddr| self.router.ways(&self.cluster, to.ip()).unwrap();
+            frontends().map(ways) == [count; 2]
         });
     }
 
@@ -56,30 +82,54 @@ impl Site {
     /// client hears nothing of that by ICMP, as behind many a firewall.
     fn takes_large_requests(&self) {
         let client = self.cluster.lab().node("client");
-        for rule in ["accept", "icmp type destination-unreachable drop"] {
+        let [four, six] = frontends();
+        // No router cuts packets of IPv6: the client does, once it has heard of the MTU.
+        let echo = |port, to| probe::echo_datagram(client, port, to, 4_000, Duration::from_secs(2));
+        let lost = (20_000..20_020).filter(|port| echo(*port, six).is_err());
+        assert_eq!(lost.count(), 1);
+        client.sh("ip -6 route flush cache").unwrap();
+        let deaf = "icmp type destination-unreachable drop; icmpv6 type packet-too-big drop";
+        for rule in ["continue", deaf] {
             let table = format!(
-                "table ip deaf {{ chain in {{ type filter hook input priority 0; {rule}; }}; }}"
+                "table inet deaf {{ chain in {{ type filter hook input priority 0; {rule}; }}; }}"
             );
             client.feed("nft", &["-f", "-"], &table).unwrap();
-            let connections = (0..20).map(|_| probe::connect(client, 0, self.to()).unwrap());
-            let pods = probe::assert_echoes(connections, 50_000);
-            assert!(pods.len() == 20);
+            let connect = |n: usize| probe::connect(client, 0, frontends()[n % 2]).unwrap();
+            probe::assert_echoes((0..40).map(connect), 50_000);
         }
         // Nobody else tells senders who leave it to routers to cut their packets.
-        let echo =
-            |port| probe::echo_datagram(client, port, self.to(), 4_000, Duration::from_secs(2));
-        let pods: Vec<_> = (20_000..20_020).map(echo).collect();
+        let pods: Vec<_> = (20_000..20_020).map(|port| echo(port, four)).collect();
         assert!(pods.iter().all(Result::is_ok), "{pods:?}");
     }
 
-    fn to(&self) -> SocketAddr {
-        probe::at(self.service.address, self.service.port)
+    /// A node that was left alone listens when others return. Its routes stay meanwhile.
+    fn keeps_routes_of_the_last_node(&self) {
+        let agent = self.cluster.agent("nuc01").unwrap();
+        let status = || agent.json(&["status"]).unwrap();
+        let messages = || {
+            status()["routers"][0]["messages"]["sent"]["updates"]
+                .as_u64()
+                .unwrap()
+        };
+        let (before, logged) = (messages(), agent.log().len());
+        for node in ["nuc02", "nuc04"] {
+            self.cluster.cut(node).unwrap();
+            let gone = format!("node {node} has disappeared");
+            wait(&gone, || agent.log()[logged..].contains(&gone));
+        }
+        self.has_ways(1);
+        self.cluster.heal("nuc02").unwrap();
+        wait("it has company", || {
+            agent.log()[logged..].contains("nuc02 has joined")
+        });
+        self.has_ways(2);
+        assert_eq!(messages(), before, "{}", &agent.log()[logged..]);
     }
 
     fn connect(&self) -> Vec<(String, TcpStream)> {
-        let (client, to) = (self.cluster.lab().node("client"), self.to());
-        let one = |_| {
-            let mut stream = probe::connect(client, 0, to).unwrap();
+        let client = self.cluster.lab().node("client");
+        let one = |n: usize| {
+            let mut stream = probe::connect(client, 0, frontends()[n % 2]).unwrap();
             (probe::who(&mut stream).unwrap(), stream)
         };
         (0..CONNECTIONS).map(one).collect()
@@ -137,4 +187,5 @@ fn connections_outlive_every_change_of_the_routers_mind() {
     site.cluster.freeze("nuc03").unwrap();
     site.has_ways(3);
     assert_eq!(broken(&mut there), 0, "after one has died");
+    site.keeps_routes_of_the_last_node();
 }

@@ -163,6 +163,19 @@ pub(crate) fn cases() {
         goes_back(&mut world, &V4, 2);
         assert_eq!(world.datapath.settled().0, 0);
     });
+    case("takeover: a connection of another node does not go by the nat of a moment ago").holds(
+        || {
+            let direct = maglev(&[WEB], &V4.there[..1]);
+            // Until this node knows the way to the pod's node.
+            let mut by_nat = direct.clone();
+            by_nat.elsewhere = lb_common::Mode::Nat;
+            let mut world = World::shared(&[by_nat]);
+            world.take_over_from(OTHER);
+            world.change(&[direct]);
+            let stray = V4.segment(0, ACK).link(LAST_BACK_FROM_PEER, NODE_MAC);
+            world.send(Xdp, &stray, ForwardDsr);
+        },
+    );
     case("takeover: records of what went to a node that is lost are swept").holds(|| {
         let mut world = world(&V4);
         world.take_over_from(OTHER);
