@@ -36,6 +36,12 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "No node answers for {{ $labels.ip }}: naru status says why."
+      - alert: NaruBgpSessionDown
+        expr: metallb_bgp_session_up == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has no BGP session with {{ $labels.peer }}: naru bgp says why."
       - alert: NaruAgentSilent
         # Of targets that were agents before: a hung agent answers no scrape, a missing one neither.
         expr: up == 0 and on (job, instance) last_over_time(naru_build[1w])

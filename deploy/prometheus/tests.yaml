@@ -92,6 +92,18 @@ tests:
             exp_annotations: {summary: 'No node answers for 192.168.56.11: naru status says why.'}
       - {alertname: NaruAddressUnanswered, eval_time: 5m, exp_alerts: []}
 
+  - name: a BGP session is down
+    interval: 30s
+    input_series:
+      - {series: 'metallb_bgp_session_up{instance="nuc01", peer="10.0.0.1:179"}', values: '1 0x4 1x4'}
+    alert_rule_test:
+      - alertname: NaruBgpSessionDown
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: nuc01, peer: '10.0.0.1:179'}
+            exp_annotations: {summary: 'nuc01 has no BGP session with 10.0.0.1:179: naru bgp says why.'}
+      - {alertname: NaruBgpSessionDown, eval_time: 4m, exp_alerts: []}
+
   - name: an agent hangs, and a target that is no agent is away
     interval: 30s
     input_series:

@@ -13,6 +13,18 @@ use crate::{
     desired::{Desired, Labels, RouteAttributes, ServiceName},
 };
 
+/// Seconds that a session may take to begin.
+const OUTAGE: u64 = 5;
+
+/// A session that is down.
+pub(super) struct Outage {
+    pub(super) router: String,
+    /// Cause and remedy.
+    pub(super) text: String,
+    /// Whether one of its addresses is told to no other router.
+    pub(super) is_total: bool,
+}
+
 /// The routers that this node speaks to.
 #[derive(Debug, Default)]
 pub(super) struct Routers {
@@ -101,7 +113,27 @@ impl Routers {
         self.speaker.status()
     }
 
-    /// Ends them.
+    /// The sessions that have been down for a while.
+    pub(super) fn outages(&self) -> impl Iterator<Item = Outage> {
+        let mut down = self.status();
+        down.retain(|it| !it.established && it.since >= OUTAGE);
+        let names: BTreeSet<String> = down.iter().map(|it| it.name.clone()).collect();
+        down.into_iter().map(move |it| {
+            let mut told = self.told.values();
+            let why = it.error.as_deref().unwrap_or("no answer");
+            Outage {
+                is_total: told.any(|to| to.contains(&it.name) && to.is_subset(&names)),
+                text: format!(
+                    "BGP with {} ({}) is down, so it sends no clients to this node: {why}; compare \
+                     `naru bgp` with the router's configuration",
+                    it.name, it.address
+                ),
+                router: it.name,
+            }
+        })
+    }
+
+    /// Ends all sessions.
     pub(super) async fn stop(&mut self) {
         self.speaker.stop().await;
     }

@@ -25,7 +25,8 @@ impl State {
         let doubts = self.trips.doubts().map(|(_, why)| why.to_owned());
         let more = more.chain(self.ownership.contests()).chain(conflicts);
         let more = more.chain(doubts).chain(self.leases.warnings());
-        failures.chain(more).collect()
+        let outages = self.routers.outages().map(|it| it.text);
+        failures.chain(more).chain(outages).collect()
     }
 
     /// Who is drained and not there: what was forgotten would surprise later.
@@ -68,7 +69,13 @@ impl State {
             subject: ip.to_string(),
             text,
         });
-        unserved.chain(unanswered).collect()
+        let outages = self.routers.outages().filter(|it| it.is_total);
+        let outages = outages.map(|it| Trouble {
+            kind: TroubleKind::SessionDown,
+            subject: it.router,
+            text: it.text,
+        });
+        unserved.chain(unanswered).chain(outages).collect()
     }
 
     /// Whether an address has a service with a backend. Without any it is not announced, and the

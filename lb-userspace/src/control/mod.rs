@@ -164,7 +164,7 @@ pub struct Status {
 pub struct Trouble {
     /// What kind of trouble.
     pub kind: TroubleKind,
-    /// The service or the address.
+    /// The service, the address or the router.
     pub subject: String,
     /// What is wrong, with the remedy.
     pub text: String,
@@ -178,6 +178,8 @@ pub enum TroubleKind {
     NoBackend,
     /// No node answers ARP and NDP for an address.
     Unanswered,
+    /// A BGP session is down, and no other router has its routes from this node.
+    SessionDown,
 }
 
 /// What became of a [`Request::Drain`].

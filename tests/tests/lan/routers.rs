@@ -118,6 +118,9 @@ fn a_router_leads_clients_to_nodes_that_serve_and_to_no_others() {
             .as_str()
             .is_some_and(|it| it.contains("no answer"))
     });
+    wait("it counts as trouble", || {
+        scene.status()["troubles"][0]["kind"] == "session-down"
+    });
     let text = RESOURCES.replace("bfdProfile: quick", "vrf: red");
     scene.manifests.write("routed.yaml", &text).unwrap();
     wait("a VRF that is not there is named", || {
