@@ -24,8 +24,11 @@ pub(crate) struct Report {
 pub(crate) fn check(source: &Source) -> Report {
     let outcome = source.load();
     let loaded = outcome.as_ref().ok();
-    let assignment =
-        loaded.map(|it| ipam::assign(&it.desired, &Ledger::default(), Authority::This));
+    let assignment = loaded.map(|it| {
+        let mut assignment = ipam::assign(&it.desired, &Ledger::default(), Authority::This);
+        assignment.desired.serve_alike();
+        assignment
+    });
     let misfit = assignment.as_ref().and_then(|assignment| {
         let nothing = image::InUse::default();
         let surroundings = Surroundings {
@@ -158,6 +161,17 @@ mod tests {
             "default/nest-server:80: 192.168.56.11:80/tcp → 5 endpoints, round-robin\n\
              valid: 1 service\n"
         );
+    }
+
+    #[test]
+    fn a_service_behind_routers_has_the_algorithm_that_the_agent_takes() {
+        let dir = tempfile::tempdir().expect("directory");
+        let file = dir.path().join("naru.yaml");
+        let text = "services: [{frontend: 10.1.0.1:80, backends: [10.0.0.1:80]}]\n\
+                    bgp: {asn: 1, routers: [{address: 10.0.0.9, asn: 2}]}";
+        fs::write(&file, text).expect("file");
+        let report = check(&Source::Config(file)).to_string();
+        assert!(report.contains("maglev"), "{report}");
     }
 
     #[test]
