@@ -127,8 +127,8 @@ pub(super) struct Args {
     /// its last backend or has one again
     #[arg(long, value_name = "FILE", value_parser = absolute)]
     notify: Option<PathBuf>,
-    /// Do not answer ARP and NDP for the virtual IPs, because they are routed to this host or
-    /// configured on it
+    /// Do not announce the virtual IPs by ARP, NDP or BGP, because static routes lead to this host
+    /// or they are configured on it
     #[arg(long)]
     no_announce: bool,
     /// Do not check whether another host on the LAN uses a virtual IP; for networks whose router
