@@ -90,6 +90,14 @@ pub(crate) fn release(packages: &[&str]) -> Result<PathBuf> {
     Ok(target().join("release"))
 }
 
+/// Lets this thread, and all that it starts, run only while a core has nothing else to do.
+pub(crate) fn idle() -> Result<()> {
+    let thread = Path::new("/proc/thread-self").read_link();
+    let thread = thread.context("cannot read /proc/thread-self")?;
+    let mut chrt = Command::new("chrt");
+    status(chrt.args(["--idle", "--pid", "0"]).args(thread.file_name()))
+}
+
 /// Runs a command whose output the user is to see.
 pub(crate) fn status(command: &mut Command) -> Result<()> {
     let name = shown(command);

@@ -15,6 +15,7 @@ mod vm;
 
 use std::{
     process::ExitCode,
+    thread,
     time::{Duration, Instant},
 };
 
@@ -104,7 +105,18 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         lines.extend(build(&tiers)?);
     }
     lines.extend(tiers.iter().map(|tier| {
-        let run = || one(*tier, args, &report);
+        let run = || {
+            thread::scope(|scope| {
+                // Its tests wait much of the time.
+                if *tier == Tier::Lan
+                    && tiers.contains(&Tier::Kernel)
+                    && kernel::obstacle().is_none()
+                {
+                    scope.spawn(kernel::prepare);
+                }
+                one(*tier, args, &report)
+            })
+        };
         let budget = (!args.all).then(|| tier.budget());
         Line::of(name(tier), budget, run)
     }));

@@ -11,7 +11,7 @@ mod record;
 use std::{
     env,
     path::{Path, PathBuf},
-    process::ExitCode,
+    process::{Command, ExitCode},
     sync::{Mutex, PoisonError},
     thread,
     time::{Duration, Instant},
@@ -264,14 +264,26 @@ impl Programs {
     }
 }
 
+/// Builds for arm64 beforehand, with processor time that nobody else wants.
+pub(super) fn prepare() {
+    if let Err(error) = host::idle().and_then(|()| built(packet_for_arm().arg("--quiet"))) {
+        eprintln!("building for arm64: {error:#}; the tier kernel tries again");
+    }
+}
+
+fn packet_for_arm() -> Command {
+    let mut cargo = Arch::Arm64.cargo("test");
+    cargo.args(["--profile=guest", "-p", "naru-tests"]);
+    cargo.args(["--no-default-features", "--test=packet"]);
+    cargo
+}
+
 /// Builds what a guest for arm64 runs: the packet cases, and with `all` the agent.
 fn on_arm(all: bool, tail: &[String]) -> Result<Job> {
     // Guests share what is downloaded and installed here.
     static TURN: Mutex<()> = Mutex::new(());
     let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
-    let mut cargo = Arch::Arm64.cargo("test");
-    cargo.args(["-p", "naru-tests", "--no-default-features", "--test=packet"]);
-    let packet = built(&mut cargo)?
+    let packet = built(&mut packet_for_arm())?
         .pop()
         .context("cargo has built no packet cases")?;
     let mut job = Job {
