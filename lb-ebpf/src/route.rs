@@ -78,7 +78,11 @@ pub fn lookup(
     let ret = unsafe { bpf_fib_lookup(ctx.raw, &raw mut *fib, size_of::<FibParams>() as i32, 0) };
     let resolved = match ret as u32 {
         BPF_FIB_LKUP_RET_SUCCESS => Way::Resolved,
-        BPF_FIB_LKUP_RET_NO_NEIGH => Way::NotByXdp,
+        BPF_FIB_LKUP_RET_NO_NEIGH => {
+            // The kernel tells no MTU then. The packet must go, or nobody asks for the neighbour.
+            fib.__bindgen_anon_1.mtu_result = u16::MAX;
+            Way::NotByXdp
+        }
         // A driver may have put packets together as well, and XDP cannot tell.
         BPF_FIB_LKUP_RET_FRAG_NEEDED if ctx.hook == Hook::Xdp => Way::NotByXdp,
         BPF_FIB_LKUP_RET_FRAG_NEEDED => return Ok(Way::TooBig),
