@@ -67,7 +67,13 @@ fn the_examples_work_through_upgrades() {
     });
     // A new controller keeps the address, although a lower one is free, and writes nothing.
     kubectl(kube, "delete service plain");
-    let versions = || field(kube, "gatewayclass,gateway,tcproute", "..resourceVersion");
+    let versions = || {
+        field(
+            kube,
+            "gatewayclass,gateway,tcproute",
+            ".items[*].metadata.resourceVersion",
+        )
+    };
     let before = versions();
     restart(kube);
     assert_eq!(expose(kube, "later", "--image=nginx", "--port=80"), first);
@@ -141,8 +147,15 @@ fn split(kube: &Kube, pods: usize) {
         answers(kube, URL) && answering(kube, URL, 120).len() == pods
     });
     let answers = kube.lab().client().many(URL, 300).unwrap().into_iter();
+    let answers = answers
+        .collect::<Result<Vec<_>, _>>()
+        .unwrap_or_else(|error| {
+            let logs = "-n naru-system logs -l app=naru-agent --prefix --tail=20";
+            panic!("{pods} pods: {error}\n{}", kubectl(kube, logs))
+        });
     let canary = answers
-        .filter(|it| it.as_ref().unwrap().pod.starts_with("canary"))
+        .iter()
+        .filter(|it| it.pod.starts_with("canary"))
         .count();
     assert!((24..=36).contains(&canary), "{canary} of 300");
 }
