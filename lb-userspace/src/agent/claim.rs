@@ -133,16 +133,17 @@ impl State {
         let nothing = Node::default();
         let node = desired.nodes.get(&options.node).unwrap_or(&nothing);
         let excluded = node.labels.contains_key(EXCLUDED) && !options.ignore_excluded;
-        // Before that this node does not know who else has had them.
-        let announces =
-            options.announce && !excluded && !node.network_unavailable && self.cluster.is_settled();
+        let announces = options.announce && !excluded && !node.network_unavailable;
         let subjects = election::subjects(desired);
         let serves = |&ip: &IpAddr| {
             let subject = subjects.get(&ip).filter(|it| it.is_usable());
             let has_pod = |it: &Subject<'_>| {
                 it.policy == TrafficPolicy::Cluster || it.is_ready_on(&options.node)
             };
+            // A new route waits until this node knows who else has had the address.
+            let is_due = self.cluster.is_settled() || self.routers.told.contains_key(&ip);
             announces
+                && is_due
                 && self.ownership.serves(ip)
                 && subject.is_some_and(has_pod)
                 && desired.routes_of(ip).next().is_some()

@@ -102,28 +102,26 @@ impl Site {
         assert!(pods.iter().all(Result::is_ok), "{pods:?}");
     }
 
-    /// A node that was left alone listens when others return. Its routes stay meanwhile.
-    fn keeps_routes_of_the_last_node(&self) {
+    /// A node that was alone listens when it meets the others again. Its routes stay meanwhile.
+    fn keeps_routes_without_gossip(&self) {
         let agent = self.cluster.agent("nuc01").unwrap();
         let status = || agent.json(&["status"]).unwrap();
-        let messages = || {
-            status()["routers"][0]["messages"]["sent"]["updates"]
-                .as_u64()
-                .unwrap()
+        let updates = || status()["routers"][0]["messages"]["sent"]["updates"].as_u64();
+        let are_ready = |count: usize| {
+            wait(&format!("it knows {count} ready nodes"), || {
+                let status = status();
+                let members = status["gossip"]["members"].as_object().unwrap().values();
+                members.filter(|it| it["state"] == "ready").count() == count
+            });
         };
-        let (before, logged) = (messages(), agent.log().len());
-        for node in ["nuc02", "nuc04"] {
-            self.cluster.cut(node).unwrap();
-            let gone = format!("node {node} has disappeared");
-            wait(&gone, || agent.log()[logged..].contains(&gone));
-        }
-        self.has_ways(1);
-        self.cluster.heal("nuc02").unwrap();
-        wait("it has company", || {
-            agent.log()[logged..].contains("nuc02 has joined")
-        });
-        self.has_ways(2);
-        assert_eq!(messages(), before, "{}", &agent.log()[logged..]);
+        let (before, node) = (updates().unwrap(), self.cluster.lab().node("nuc01"));
+        let table = "table ip deaf { chain in { type filter hook input priority 0; \
+                     udp dport 7947 drop; }; }";
+        node.feed("nft", &["-f", "-"], table).unwrap();
+        are_ready(1);
+        node.sh("nft delete table ip deaf").unwrap();
+        are_ready(3);
+        assert_eq!(updates(), Some(before));
     }
 
     fn connect(&self) -> Vec<(String, TcpStream)> {
@@ -136,15 +134,16 @@ impl Site {
     }
 }
 
-/// How many connections their pod does not answer on any more.
-fn broken(connections: &mut [(String, TcpStream)]) -> usize {
-    let is_broken =
-        |(pod, stream): &mut (String, TcpStream)| !probe::who(stream).is_ok_and(|now| now == *pod);
-    connections
-        .iter_mut()
-        .map(is_broken)
-        .filter(|it| *it)
-        .count()
+/// Each connection's pod still answers on it.
+#[track_caller]
+fn assert_open(connections: &mut [(String, TcpStream)], when: &str) {
+    let broken = connections.iter_mut().filter_map(|(pod, stream)| {
+        let answer = probe::who(stream);
+        let is_open = answer.as_ref().is_ok_and(|it| it == pod);
+        (!is_open).then(|| format!("{stream:?} to {pod}: {answer:?}"))
+    });
+    let broken: Vec<_> = broken.take(5).collect();
+    assert!(broken.is_empty(), "{when}: {broken:#?}");
 }
 
 #[test]
@@ -152,7 +151,7 @@ fn connections_outlive_every_change_of_the_routers_mind() {
     let site = Site::start(4);
     site.has_ways(3);
     let mut connections = site.connect();
-    assert_eq!(broken(&mut connections), 0, "at rest");
+    assert_open(&mut connections, "at rest");
     site.takes_large_requests();
     let agent = site.cluster.agent("nuc01").unwrap();
     let explained = (20_000..20_030).map(|port| {
@@ -163,19 +162,15 @@ fn connections_outlive_every_change_of_the_routers_mind() {
     assert!(inside.any(|it| it == "192.168.102.2:6080"), "to nuc02");
     site.cluster.join("nuc04").unwrap();
     site.has_ways(4);
-    assert_eq!(broken(&mut connections), 0, "after a node has come");
+    assert_open(&mut connections, "after a node has come");
     let logged = agent.log().len();
     // Its pods go on.
     site.cluster.agent("nuc02").unwrap().stop().unwrap();
     site.has_ways(3);
-    assert_eq!(
-        broken(&mut connections),
-        0,
-        "after one is not used any more"
-    );
+    assert_open(&mut connections, "after one is not used any more");
     site.cluster.agent("nuc02").unwrap().restart().unwrap();
     site.has_ways(4);
-    assert_eq!(broken(&mut connections), 0, "after that is used again");
+    assert_open(&mut connections, "after that is used again");
     let by_nat = "node nuc02 has no address that packets can be handed over to";
     assert!(!agent.log()[logged..].contains(by_nat), "while it started");
     let is_there = |(pod, _): &(String, TcpStream)| {
@@ -186,6 +181,6 @@ fn connections_outlive_every_change_of_the_routers_mind() {
     assert!(!gone.is_empty());
     site.cluster.freeze("nuc03").unwrap();
     site.has_ways(3);
-    assert_eq!(broken(&mut there), 0, "after one has died");
-    site.keeps_routes_of_the_last_node();
+    assert_open(&mut there, "after one has died");
+    site.keeps_routes_without_gossip();
 }
