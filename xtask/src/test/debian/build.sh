@@ -3,7 +3,7 @@
 tree=$PWD
 mkdir source boot
 tar -xf usr/src/linux-source-*.tar.xz -C source --strip-components=1 \
-    --exclude='drivers/gpu/*.[ch]' --exclude='*.dts*'
+    --exclude='drivers/gpu/*.[ch]' --exclude='arch/*.dts*'
 cd source
 export ARCH=arm64 CROSS_COMPILE=aarch64-linux-gnu-
 for option in ARM64_64K_PAGES MODULES BLK_DEV_INITRD BINFMT_ELF BINFMT_SCRIPT DEVTMPFS TMPFS \
