@@ -98,14 +98,13 @@ pub(crate) fn end() {
 // === impl NodeAgent ===
 
 impl NodeAgent {
-    /// None but the one that is due: the services have mode `nat`, and there is a router.
+    /// None but those that are due: the services have mode `nat`, and the router runs in one case only.
     pub(crate) fn assert_no_warnings(&self) {
         let status = self.status();
         for warning in status["warnings"].as_array().unwrap() {
-            let due = warning
-                .to_string()
-                .contains("has mode nat, and routers are told");
-            assert!(due, "{warning}");
+            let text = warning.to_string();
+            let due = ["has mode nat, and routers are told", "is down, so it sends"];
+            assert!(due.iter().any(|it| text.contains(it)), "{warning}");
         }
     }
 
