@@ -25,7 +25,8 @@ pub const ANNOTATIONS: [(&str, &str); 9] = [
     ),
     (
         "naru.dev/maglev-slots",
-        "size of the Maglev table: 1021, 4093, 16381 or 65537 (the default)",
+        "size of the Maglev table: 1021, 4093, 16381 or 65537 (the default). \
+         At most 4093 where Maglev is only the default of [BGP](bgp.md)",
     ),
     (
         "naru.dev/mode",
