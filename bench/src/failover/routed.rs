@@ -8,7 +8,8 @@ use std::{
 
 use anyhow::{bail, ensure};
 use naru_lab::{
-    Cluster, ClusterOptions, Fault, Outcome, Plan, PodKind, Protocol, Router, ServiceSpec, Topology,
+    Cluster, ClusterOptions, Fate, Fault, Outcome, Plan, PodKind, Protocol, Router, ServiceSpec,
+    Topology,
 };
 
 use super::{Run, table, times_of};
@@ -69,6 +70,12 @@ fn once(nodes: u8, fault: Fault, node: &str) -> anyhow::Result<Outcome> {
     settle(&cluster, &router, there.into())?;
     let plan = Plan::new(&cluster).holding(HELD);
     let seen = plan.observe(&cluster, |cluster| fault.begin(cluster, node))?;
+    // A connection that is only silent may be waiting to repeat a lost segment.
+    let all = seen.connections.iter();
+    for (it, _) in all.filter(|(_, fate)| *fate == Fate::Unexplained).take(5) {
+        let end = it.ended.as_deref().unwrap_or("open, but silent");
+        println!("  unexplained: {} to {}: {end}", it.from, it.pod);
+    }
     drop(router);
     cluster.teardown()?;
     Ok(seen.outcome())
