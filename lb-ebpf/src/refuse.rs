@@ -128,36 +128,39 @@ fn error<F: Frame>(
     let quoted = (headers.ip_len as usize).min(room(family));
     // New headers go in front; the packet's own stay where they are.
     frame.reshape(new, l3 + new + quoted)?;
-    link(frame, l3, new)?;
     let mut total = u64::from(u32::from_ne_bytes([kind, code, 0, 0])) + u64::from(word);
     if family == Family::V6 {
         total += pseudo(&answer, protocol, ICMP_LEN + quoted);
     }
     let quote = l3 + new;
-    for word in 0..QUOTE_WORDS {
-        if word * 4 + 4 > quoted {
-            break;
-        }
-        let bytes: u32 = frame
-            .context()
-            .view
-            .load(quote + word * 4)
-            .ok_or(Verdict::EmitFailed)?;
-        total += u64::from(bytes);
+    let view = frame.context().view;
+    if view.len() != quote + quoted {
+        return Err(Verdict::EmitFailed);
     }
+    // Ends with the frame and not at `quoted`, and carries at once. So the verifier knows the same
+    // after any number of words, and walks what follows only once.
+    let mut words = 0_u32;
+    for word in 0..QUOTE_WORDS {
+        let Some(bytes) = view.load::<u32>(quote + word * 4) else {
+            break;
+        };
+        let sum = u64::from(words) + u64::from(bytes);
+        words = (sum + (sum >> 32)) as u32;
+    }
+    total += u64::from(words);
     // What is left of a packet that is quoted whole.
     let whole = quoted & !3;
     for byte in 0..3 {
         if whole + byte >= quoted {
             break;
         }
-        let view = frame.context().view;
         let last: u8 = view.load(quote + whole + byte).ok_or(Verdict::EmitFailed)?;
         let mut bytes = [0; 4];
         bytes[byte] = last;
         total += u64::from(u32::from_ne_bytes(bytes));
     }
     let [a, b] = checksum::finish(total).to_ne_bytes();
+    link(frame, l3, new)?;
     frame.network(l3, &answer, protocol, ICMP_LEN + quoted)?;
     let message = [u32::from_ne_bytes([kind, code, a, b]), word];
     frame.store(l3 + network_len(family), message)
