@@ -10,6 +10,10 @@ use std::{
     time::{Duration, Instant},
 };
 
+use naru::control::{
+    Reply, Request,
+    client::{self, ClientError},
+};
 use serde_json::Value;
 
 use crate::{
@@ -113,7 +117,7 @@ impl NodeAgent {
         fs::create_dir_all(STATE).unwrap();
         let log = File::create(LOG).unwrap();
         let process = naru()
-            .arg("agent")
+            .args(["agent", "--max-flows", "16384"])
             .args(&args)
             .stdin(Stdio::null())
             .stdout(log.try_clone().unwrap())
@@ -123,7 +127,7 @@ impl NodeAgent {
         let mut agent = Self { args, process };
         let deadline = Instant::now() + PATIENCE;
         loop {
-            let claimed = ask(&["status"]).map(|status| status["announced"].clone());
+            let claimed = status().ok().map(|status| status["announced"].clone());
             let claimed = claimed.as_ref().and_then(Value::as_array);
             // Nobody asks for an address by a tunnel without ARP.
             let said = |it: &Value| {
@@ -137,12 +141,12 @@ impl NodeAgent {
             assert!(ended.is_none(), "the agent ended:\n{}", agent.log());
             let late = Instant::now() > deadline;
             assert!(!late, "the agent is not ready:\n{}", agent.log());
-            thread::sleep(Duration::from_millis(200));
+            thread::sleep(Duration::from_secs(1));
         }
     }
 
     pub(crate) fn status(&self) -> Value {
-        ask(&["status"]).unwrap_or_else(|| panic!("no status:\n{}", self.log()))
+        status().unwrap_or_else(|error| panic!("{error}\n{}", self.log()))
     }
 
     /// How it is attached to an interface.
@@ -193,7 +197,10 @@ fn naru() -> Command {
     command
 }
 
-fn ask(args: &[&str]) -> Option<Value> {
-    let output = naru().args(args).args(["-o", "json"]).output().unwrap();
-    serde_json::from_slice(&output.stdout).ok()
+/// As `naru status` asks, which takes an emulated processor a second to start.
+fn status() -> Result<Value, ClientError> {
+    match client::call(Path::new(STATE), &Request::Status)? {
+        Reply::Status(status) => Ok(serde_json::to_value(status).unwrap()),
+        other => panic!("{other:?}"),
+    }
 }

@@ -117,9 +117,9 @@ fn main() -> ExitCode {
         refuse::cases();
         tunnel::cases();
         fragments::cases();
-        hops::cases();
     }
     if !some {
+        hops::cases();
         dsr::cases();
         errors::cases();
         announce::cases();

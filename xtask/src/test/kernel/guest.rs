@@ -30,12 +30,16 @@ const ARM_MODULES: [&str; 6] = [
     "cls_bpf",
 ];
 
+/// The kernel's command line. Hardening is costly to emulate: at a random address, QEMU translates a
+/// program anew for each start.
+const PARAMETERS: &str = "quiet panic=-1 oops=panic mitigations=off init_on_alloc=0 norandmaps";
+
 /// After so long without a line a guest counts as hanging. The longest silence is that of
 /// a case that loads programs: minutes on a busy machine.
 const SILENCE: Duration = Duration::from_secs(400);
-/// How long a guest may take in all: three times what every case takes alone, as two run side by
+/// How long a guest may take in all: four times what every case takes alone, as three run side by
 /// side.
-const PATIENCE: Duration = Duration::from_secs(3000);
+const PATIENCE: Duration = Duration::from_secs(7200);
 /// How often a kernel is booted until it comes to its first program.
 const BOOTS: u32 = 3;
 /// Lines of the guest's console that are shown where it fails.
@@ -106,7 +110,7 @@ const HUBS: [u8; 4] = [0, 0, 1, 1];
 fn equip(qemu: &mut Command, kernel: &Kernel, disk: &Path, console: &Path) {
     qemu.args(["-nodefaults", "-no-user-config", "-no-reboot"])
         .args(["-display", "none", "-monitor", "none"])
-        .args(["-smp", "2", "-m", "2G"])
+        .args(["-m", "2G"])
         // In software, so that it is the same on every machine.
         .args(["-accel", "tcg,thread=multi"])
         .args(["-serial", &format!("file:{}", console.display())])
@@ -121,10 +125,10 @@ fn equip(qemu: &mut Command, kernel: &Kernel, disk: &Path, console: &Path) {
 /// A machine with the processor of a Raspberry Pi 5.
 fn board() -> Command {
     let mut qemu = Command::new("qemu-system-aarch64");
-    qemu.args(["-machine", "virt", "-cpu", "cortex-a76"])
+    qemu.args(["-machine", "virt", "-cpu", "cortex-a76", "-smp", "2"])
         .args(["-device", "virtio-serial-device"])
         .args(["-device", "virtconsole,chardev=tests"])
-        .args(["-append", "console=ttyAMA0 quiet panic=-1 oops=panic"]);
+        .args(["-append", &format!("console=ttyAMA0 {PARAMETERS}")]);
     qemu
 }
 
@@ -132,9 +136,10 @@ fn board() -> Command {
 /// own.
 fn pc() -> Command {
     let mut qemu = Command::new("qemu-system-x86_64");
-    qemu.args(["-machine", "q35", "-cpu", "max"])
+    // Newer models are slower to emulate. A second processor would spin while the first has no core.
+    qemu.args(["-machine", "q35", "-cpu", "Nehalem", "-smp", "1"])
         .args(["-device", "isa-serial,chardev=tests,index=1"])
-        .args(["-append", "console=ttyS0 quiet panic=-1 oops=panic"])
+        .args(["-append", &format!("console=ttyS0 {PARAMETERS}")])
         .args([
             "-virtfs",
             "local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap",

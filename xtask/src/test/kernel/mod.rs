@@ -119,8 +119,7 @@ pub(crate) fn record() -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Runs a job on each kernel, some at once: a guest has two processors, and leaves one of
-/// them idle half of the time.
+/// Runs a job on each kernel, some at once.
 fn each_kernel(all: Vec<Series>, job: &Jobs<'_>) -> Result<Vec<Outcome>> {
     let store = Store::open()?;
     // All first, so that a slow mirror is met before the waiting begins.
