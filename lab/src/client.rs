@@ -108,6 +108,9 @@ impl Http {
             .timeout_global(Some(timeout))
             .max_idle_connections(idle)
             .max_idle_connections_per_host(idle)
+            // Each connection clears its buffers, which have 128 KiB by default.
+            .input_buffer_size(4096)
+            .output_buffer_size(4096)
             // The machine's proxy is not the lab's.
             .proxy(None)
             .user_agent("naru-lab");

@@ -8,14 +8,19 @@ use std::process::{Child, Command, Stdio};
 use crate::error::{Error, Result};
 use crate::gate;
 
+const DIRS: &str = "/usr/local/sbin:/usr/sbin:/sbin:/usr/bin:/bin";
+
 /// A command found also where root's tools are, which `su` and cron leave out of PATH.
 pub(crate) fn tool(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     let path = std::env::var("PATH").unwrap_or_default();
-    command.env(
-        "PATH",
-        format!("{path}:/usr/local/sbin:/usr/sbin:/sbin:/usr/bin:/bin"),
-    );
+    // Only if necessary: with another PATH, std forks this whole process for each command.
+    if !DIRS
+        .split(':')
+        .all(|dir| path.split(':').any(|it| it == dir))
+    {
+        command.env("PATH", format!("{path}:{DIRS}"));
+    }
     command
 }
 

@@ -5,12 +5,12 @@ use std::{
     time::Duration,
 };
 
-use naru_lab::{Cluster, ClusterOptions, IpFamilies, PodKind, ServiceSpec, Topology};
+use naru_lab::{Cluster, IpFamilies, PodKind, ServiceSpec, Topology};
 use naru_tests::Dnsmasq;
 
 use crate::{
     probe,
-    scene::{json, naru, wait, wait_for},
+    scene::{cluster_options, json, wait, wait_for},
 };
 
 /// Two nodes, a pool, and a Service `web` of one family.
@@ -22,8 +22,8 @@ fn start(families: IpFamilies, annotation: &str, addresses: &str) -> Cluster {
         PodKind::Echo
     };
     topology.add_pods("web", kind, 3000, 2);
-    let options = ClusterOptions::new(naru()).services([]);
-    let cluster = Cluster::start(topology, &options.args(["--max-flows", "4096"])).unwrap();
+    let options = cluster_options().services([]);
+    let cluster = Cluster::start(topology, &options).unwrap();
     let service = ServiceSpec::new("web", Ipv4Addr::UNSPECIFIED, 80, 3000).from_pool();
     let pods = &cluster.lab().topology().pods;
     let mut slice = service.endpoints_yaml(&pods.iter().map(Into::into).collect::<Vec<_>>());

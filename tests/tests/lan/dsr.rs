@@ -6,14 +6,14 @@ use std::{
     time::Duration,
 };
 
-use naru_lab::{Agent, AgentOptions, Algorithm, Cluster, ClusterOptions, OwnerChoice, Topology};
+use naru_lab::{Agent, AgentOptions, Algorithm, Cluster, OwnerChoice, Topology};
 
 use crate::{
     capture::Capture,
     probe,
     scene::{
-        NODE, PodSpec, URL, VIP, assert_everyone, assert_in_turn, json, naru, order, rows,
-        services, set_up, text, wait,
+        NODE, PodSpec, URL, VIP, assert_everyone, assert_in_turn, cluster_options, json, naru,
+        order, rows, services, set_up, text, wait,
     },
 };
 
@@ -26,8 +26,8 @@ struct Peers(Cluster);
 impl Peers {
     fn new(mode: &str, algorithm: Algorithm, args: &[&str]) -> Self {
         let services = services().map(|it| it.by(algorithm).annotated("naru.dev/mode", mode));
-        let options = ClusterOptions::new(naru()).owner(OwnerChoice::First);
-        let options = options.services(services).args(["--max-flows", "16384"]);
+        let options = cluster_options().owner(OwnerChoice::First);
+        let options = options.services(services);
         let options = options.args(args.iter().copied());
         Self(Cluster::start(Topology::nuc(), &options).unwrap())
     }

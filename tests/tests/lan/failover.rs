@@ -9,11 +9,11 @@ use std::{
 };
 
 use naru_lab::{
-    Algorithm, Burners, Cluster, ClusterOptions, Endpoint, Fate, Fault, Plan, Seen, ServiceSpec,
-    Topology, UPLINK, tutorial_services,
+    Algorithm, Burners, Cluster, Endpoint, Fate, Fault, Plan, Seen, ServiceSpec, Topology, UPLINK,
+    tutorial_services,
 };
 
-use crate::scene::{VIP, json, naru, rows, wait, wait_for};
+use crate::scene::{VIP, cluster_options, json, rows, wait, wait_for};
 
 /// The worst that a failover may cost, in ms.
 const WORST: u64 = 1500;
@@ -22,7 +22,7 @@ const WORST: u64 = 1500;
 fn nodes() -> Cluster {
     let services = tutorial_services();
     let services = services.map(|it| it.by(Algorithm::Maglev).annotated("naru.dev/mode", "dsr"));
-    let options = ClusterOptions::new(naru()).services(services);
+    let options = cluster_options().services(services);
     Cluster::start(Topology::nuc().with_client("far"), &options).unwrap()
 }
 
@@ -93,7 +93,7 @@ fn a_planned_stop_loses_nothing() {
 /// In mode nat, by round robin: only the node where a connection began knows its backend.
 #[test]
 fn a_planned_stop_loses_nothing_that_one_node_alone_knows() {
-    let options = ClusterOptions::new(naru()).services(tutorial_services());
+    let options = cluster_options().services(tutorial_services());
     stop_and_start(&Cluster::start(Topology::nuc(), &options).unwrap());
 }
 
@@ -132,9 +132,10 @@ fn what_ends_well_breaks_nothing() {
 /// With --no-preempt; and a node that came back takes only what nobody else can.
 #[test]
 fn an_address_stays_where_it_is_where_nodes_do_not_preempt() {
-    let options = ClusterOptions::new(naru())
-        .services(tutorial_services())
-        .args(["--no-preempt", "--hold-down", "20"]);
+    let options =
+        cluster_options()
+            .services(tutorial_services())
+            .args(["--no-preempt", "--hold-down", "20"]);
     let cluster = Cluster::start(Topology::nuc(), &options).unwrap();
     let first = owner(&cluster);
     let is = |node: &str, state: &str| {

@@ -2,9 +2,9 @@
 
 use std::{collections::BTreeSet, fs, thread::sleep, time::Duration};
 
-use naru_lab::{Cluster, ClusterOptions, Condition, Fate, OwnerChoice, Plan, Ports, Topology};
+use naru_lab::{Cluster, Condition, Fate, OwnerChoice, Plan, Ports, Topology};
 
-use crate::scene::{NODE, VIP, naru, wait};
+use crate::scene::{NODE, VIP, cluster_options, wait};
 
 fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
@@ -12,7 +12,7 @@ fn ms(ms: u64) -> Duration {
 
 /// Agents on three nodes, of which the first claims the address, with two clients.
 fn one_owner() -> Cluster {
-    let options = ClusterOptions::new(naru()).owner(OwnerChoice::First);
+    let options = cluster_options().owner(OwnerChoice::First);
     let cluster = Cluster::start(Topology::nuc().with_client("far"), &options).unwrap();
     wait("the address is claimed", || {
         cluster.owners(VIP).unwrap() == [NODE]

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use naru_lab::{Cluster, ClusterOptions, NetNs, Topology};
+use naru_lab::{Cluster, NetNs, Topology};
 
 use crate::{
     failover::owner,
-    scene::{Scene, URL, VIP, class_room, naru, rows, text, wait, wait_for},
+    scene::{Scene, URL, VIP, class_room, cluster_options, rows, text, wait, wait_for},
 };
 
 /// Two trips, and some to other backends between them.
@@ -98,7 +98,7 @@ fn an_address_whose_answers_leave_by_another_interface_is_not_announced() {
 
 #[test]
 fn an_address_goes_to_a_node_where_no_firewall_drops_what_clients_send() {
-    let cluster = Cluster::start(Topology::nuc(), &ClusterOptions::new(naru())).unwrap();
+    let cluster = Cluster::start(Topology::nuc(), &cluster_options()).unwrap();
     let first = owner(&cluster);
     let lab = cluster.lab();
     put_up(lab.node(&first), FIREWALLS[0].0);

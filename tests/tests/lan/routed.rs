@@ -5,13 +5,11 @@ use std::{
     time::Duration,
 };
 
-use naru_lab::{
-    Cluster, ClusterOptions, IpFamilies, PodKind, Protocol, Router, ServiceSpec, Topology,
-};
+use naru_lab::{Cluster, IpFamilies, PodKind, Protocol, Router, ServiceSpec, Topology};
 
 use crate::{
     probe,
-    scene::{naru, wait},
+    scene::{cluster_options, wait},
 };
 
 /// Connections that stay open.
@@ -57,8 +55,8 @@ impl Site {
             name: "datagrams".to_owned(),
             ..service.clone().over(Protocol::Udp)
         };
-        let options = ClusterOptions::new(naru()).services([service, datagrams]);
-        let options = options.args(["--max-flows", "16384"]).without(&last);
+        let options = cluster_options().services([service, datagrams]);
+        let options = options.without(&last);
         let mut six = SIX.to_owned();
         for pod in topology.pods.iter().filter(|it| it.node != last) {
             let (ip, node) = (IpFamilies::Ipv6.primary(pod.address), &pod.node);

@@ -9,8 +9,8 @@ use std::{
 };
 
 use naru_lab::{
-    Agent, AgentOptions, Answer, Client, Connection, Endpoint, HeldOpen, Lab, Manifests, PodKind,
-    PodRoutes, ServiceSpec, TUNNEL, Tally, Topology, UPLINK,
+    Agent, AgentOptions, Answer, Client, ClusterOptions, Connection, Endpoint, HeldOpen, Lab,
+    Manifests, PodKind, PodRoutes, ServiceSpec, TUNNEL, Tally, Topology, UPLINK,
 };
 pub use naru_lab::{NetNs, PodSpec, tutorial_services as services, until};
 pub use naru_tests::naru;
@@ -60,10 +60,17 @@ pub fn class_room(pods: usize) -> Topology {
     topology
 }
 
+/// Memory for a quarter of a million flows is most of what an agent's maps take to make.
+const FEW_FLOWS: [&str; 2] = ["--max-flows", "16384"];
+
 pub fn options(manifests: &Manifests) -> AgentOptions {
-    // Memory for a quarter of a million flows is most of what an agent's maps take to make.
-    let few = ["--max-flows", "16384"];
-    AgentOptions::new(naru()).manifests(manifests).args(few)
+    AgentOptions::new(naru())
+        .manifests(manifests)
+        .args(FEW_FLOWS)
+}
+
+pub fn cluster_options() -> ClusterOptions {
+    ClusterOptions::new(naru()).args(FEW_FLOWS)
 }
 
 impl Scene {

@@ -7,11 +7,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use naru_lab::{Cluster, ClusterOptions, Endpoint, Topology, UPLINK};
+use naru_lab::{Cluster, Endpoint, Topology, UPLINK};
 
 use crate::{
     failover,
-    scene::{self, NODE, SERVICE, Scene, VIP, naru, rows, services, wait},
+    scene::{self, NODE, SERVICE, Scene, VIP, cluster_options, rows, services, wait},
 };
 
 const GOES_ON: &str = "the kernel goes on balancing";
@@ -145,7 +145,7 @@ fn the_program_of_the_administrator_is_told_of_addresses_and_services() {
 fn both_nodes_tell_of_an_address_that_moves() {
     let dir = tempfile::tempdir().unwrap();
     let (program, told) = notified(dir.path());
-    let options = ClusterOptions::new(naru()).args(["--notify", &program]);
+    let options = cluster_options().args(["--notify", &program]);
     let cluster = Cluster::start(Topology::nuc(), &options).unwrap();
     let owner = failover::owner(&cluster);
     let times = |node: &str, event: &str| told(&format!("{node} address-{event} {VIP}"));
