@@ -1,8 +1,6 @@
 //! What spares packets a lookup: addresses that concern nobody here, frontends and
 //! interfaces by short keys, and next hops while the network stays as it is.
 
-use std::iter;
-
 use lb_common::{
     Addr, AddressUse, Device, Frontend, Hook, Near, NearFrontend, exceptions, filter, flow,
     near::Place,
@@ -45,23 +43,24 @@ impl Datapath {
         for (index, bit) in places(uses, backends, tc_is_first(devices)) {
             words[index] |= bit;
         }
-        self.maps.filter.fill(words);
+        self.maps.filter.fill(&words);
     }
 
     /// Has the frontends that are known found by their short keys; where an `image` is to follow,
     /// only those that it has the same of.
     pub(super) fn set_near_frontends(&mut self, image: Option<&MapImage>) {
-        let mut near = vec![NearFrontend::default(); NearFrontend::LEN];
+        let mut near = vec![NearFrontend::default().0; NearFrontend::LEN];
         for (frontend, &entry) in &self.maps.frontends.live {
             if image.is_none_or(|it| it.frontends.get(frontend) == Some(&entry)) {
                 let place = Place::new(frontend);
-                near[place.index as usize].add(&place, entry);
+                let mut shared = NearFrontend(near[place.index as usize]);
+                shared.add(&place, entry);
+                near[place.index as usize] = shared.0;
             }
         }
         // In whichever order: nobody takes the entry of one for that of another's key, see
         // `near::Place`.
-        let words = near.into_iter().flat_map(|NearFrontend(words)| words);
-        self.maps.near_frontends.fill(words);
+        self.maps.near_frontends.fill(near.as_flattened());
     }
 
     /// Says of the interfaces that are known what most frames ask.
@@ -70,7 +69,7 @@ impl Datapath {
         for (&ifindex, device) in &self.maps.devices.live {
             words[ifindex as usize % Near::LEN] = Near::new(ifindex, device).0;
         }
-        self.maps.near.fill(words);
+        self.maps.near.fill(&words);
     }
 
     /// Has the addresses that `nat` flows will come from found by flows' cells, as far as no other
@@ -94,7 +93,7 @@ impl Datapath {
         let words = Words::open(&maps_dir(&self.options.pin_dir), "EXCEPTIONS")?;
         let noted = [exceptions::noted(0); size_of::<u64>()];
         let noted = u64::from_ne_bytes(noted);
-        words.fill(iter::repeat_n(noted, exceptions::LEN / size_of::<u64>()));
+        words.fill(&vec![noted; exceptions::LEN / size_of::<u64>()]);
         Ok(())
     }
 

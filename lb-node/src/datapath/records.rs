@@ -259,7 +259,7 @@ impl<B: Layout> Table<B> {
         let (bucket, way) = ((place / WAYS) as usize, (place % WAYS) as usize);
         let first = way * B::FIRST_STEP;
         let second = B::SECOND + way * B::SECOND_STEP;
-        [first, second].map(|it| bucket * B::WORDS + it)
+        [bucket * B::WORDS + first, bucket * B::WORDS + second]
     }
 
     fn first(&self, place: u32) -> u64 {
@@ -267,7 +267,8 @@ impl<B: Layout> Table<B> {
     }
 
     fn cell(&self, place: u32) -> Cell {
-        Cell(Self::places(place).map(|at| self.words.get(at)))
+        let [first, second] = Self::places(place);
+        Cell([self.words.get(first), self.words.get(second)])
     }
 
     /// Puts another one in place of a word of a cell, unless it has changed; tells whether it did.

@@ -74,8 +74,8 @@ impl Words {
     }
 
     /// Stores all words, one after the other.
-    pub(super) fn fill(&self, words: impl IntoIterator<Item = u64>) {
-        for (index, word) in words.into_iter().enumerate() {
+    pub(super) fn fill(&self, words: &[u64]) {
+        for (index, &word) in words.iter().enumerate() {
             self.set(index, word);
         }
     }
@@ -83,12 +83,12 @@ impl Words {
     /// Stores a word; true where that changed it. A packet sees the old or the new one,
     /// and whoever sees the new one sees all that was stored before.
     pub(super) fn set(&self, index: usize, value: u64) -> bool {
-        self.word(index).is_some_and(|word| {
-            let changed = word.load(Ordering::Relaxed) != value;
-            if changed {
+        match self.word(index) {
+            Some(word) if word.load(Ordering::Relaxed) != value => {
                 word.store(value, Ordering::Release);
+                true
             }
-            changed
-        })
+            _ => false,
+        }
     }
 }
