@@ -14,6 +14,7 @@ mod tier;
 mod vm;
 
 use std::{
+    panic::resume_unwind,
     process::ExitCode,
     thread,
     time::{Duration, Instant},
@@ -104,18 +105,15 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     if report.demand(&[Need::Build]).is_ok() {
         lines.extend(build(&tiers)?);
     }
+    let ahead = tiers.contains(&Tier::Kernel) && kernel::obstacle().is_none();
+    let mut preparing = ahead.then(|| thread::spawn(kernel::prepare));
     lines.extend(tiers.iter().map(|tier| {
         let run = || {
-            thread::scope(|scope| {
-                // Its tests wait much of the time.
-                if *tier == Tier::Lan
-                    && tiers.contains(&Tier::Kernel)
-                    && kernel::obstacle().is_none()
-                {
-                    scope.spawn(kernel::prepare);
-                }
-                one(*tier, args, &report)
-            })
+            // Beside guests it would get no time.
+            if let Some(thread) = preparing.take_if(|_| *tier == Tier::Kernel) {
+                thread.join().unwrap_or_else(|panic| resume_unwind(panic));
+            }
+            one(*tier, args, &report)
         };
         let budget = (!args.all).then(|| tier.budget());
         Line::of(name(tier), budget, run)
