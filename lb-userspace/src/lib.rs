@@ -22,4 +22,5 @@ pub mod ipam;
 pub mod membership;
 pub mod metrics;
 mod picture;
+mod priority;
 mod status_page;

@@ -215,6 +215,7 @@ struct Speaking {
 
 /// Speaks to all that are wanted, until there is nobody.
 fn run(wanted: &Wanted) {
+    crate::priority::raise();
     let mut speaking: BTreeMap<Peer, Speaking> = BTreeMap::new();
     let mut ears: BTreeMap<Way, Socket> = BTreeMap::new();
     loop {

@@ -124,9 +124,9 @@ pub(super) fn spawn(
     let transport = Sealed::new(options.key, counters);
     let (opened, outcome) = mpsc::channel();
     let thread = thread::Builder::new().name("gossip".to_owned());
-    // All of it on that thread: the caller's may be one of another runtime, which could not
-    // wait for this one.
+    // All of it on that thread: the caller's may belong to a runtime, which cannot wait for another.
     let thread = thread.spawn(move || {
+        crate::priority::raise();
         let chat = match runtime.block_on(spawn_chitchat(config, Vec::new(), &transport)) {
             Ok(chat) => chat,
             Err(error) => return drop(opened.send(Err(format!("{error:#}")))),

@@ -315,7 +315,11 @@ fn frrouting(config: &str, password: &str) {
         let args: Vec<&str> = args.split(' ').collect();
         let log = lab.dir().join(format!("{name}.log"));
         let program = format!("/usr/lib/frr/{name}");
-        client.start(&program, &args, &log).unwrap()
+        let daemon = client.start(&program, &args, &log).unwrap();
+        // In order, as FRRouting's own script does: each registers with those before it.
+        let socket = place.path().join(format!("{name}.vty"));
+        wait(&format!("{name} has started"), || socket.exists());
+        daemon
     };
     let control = format!(" --bfdctl {dir}/bfdd.sock");
     let _daemons = [
@@ -330,6 +334,12 @@ fn frrouting(config: &str, password: &str) {
     wait("both hear each other by BFD", || {
         scene.status()["routers"][0]["bfd"]["up"] == true
     });
+    let threads = format!(
+        "cut -d' ' -f2,19 /proc/{}/task/*/stat || true",
+        scene.status()["pid"]
+    );
+    let threads = scene.lab.node(NODE).sh(&threads).unwrap();
+    assert!(threads.contains("(bfd) -15"), "{threads}");
     serve_six(&scene);
     for route in ["ipv4 unicast 10.99.7.0/32", "ipv6 unicast fd00:99::/128"] {
         let show = format!("vtysh --vty_socket {dir} -c 'show bgp {route}'");
@@ -375,16 +385,25 @@ fn gobgp_learns_those_of_a_configuration_file() {
         "services: [{{frontend: '10.99.7.0:80', backends: ['{pod}:3000']}}, \
          {{frontend: '[fd00:99::]:81', backends: ['[{six}]:3000']}}]\n\
          bgp: {{asn: 4200000001, communities: ['65010:7'], \
-         routers: [{{address: 192.168.56.1, asn: 65010, password: ferry}}]}}\n"
+         routers: [{{address: 192.168.56.1, asn: 65010, password: ferry}}, \
+         {{address: 192.168.56.102, asn: 65010}}]}}\n"
     );
     std::fs::write(&config, text).unwrap();
     let args = ["--max-flows", "16384", "--config", config.to_str().unwrap()];
     let options = AgentOptions::new(naru()).args(args);
-    let _agent = lab.agent(NODE, options).unwrap();
+    let agent = lab.agent(NODE, options).unwrap();
     for (family, route) in [("ipv4", "10.99.7.0/32"), ("ipv6", "fd00:99::/128")] {
         wait(&format!("it has {route}"), || {
             let routes = client.run("gobgp", &["global", "rib", "-a", family]);
             routes.is_ok_and(|it| it.contains(route) && it.contains("65010:7"))
         });
     }
+    let status = || agent.json(&["status"]).unwrap();
+    wait("the second router is missed", || {
+        status()["warnings"]
+            .to_string()
+            .contains("(192.168.56.102:179) is down")
+    });
+    // Clients still come by the first.
+    assert_eq!(status()["troubles"], serde_json::json!([]));
 }
