@@ -89,7 +89,7 @@ fn helm_and_kustomize_say_the_same() {
             .matches("kind: CustomResource")
             .count()
     };
-    assert_eq!([crds("crds: true"), crds("crds: false")], [3, 0]);
+    assert_eq!([crds("crds: true"), crds("crds: false")], [8, 0]);
 
     every_value_arrives(&desk, &desk.objects(&other));
     check_reads(&desk, &[("chart", &chart), ("kustomized", &plain)]);

@@ -1,6 +1,6 @@
 //! Loaded datapaths that the cases share, one case after the other.
 //!
-//! The verifier walks half a million instructions to load one, which takes seconds where
+//! The verifier walks 400,000 instructions to load one, which takes seconds where
 //! the processor is emulated. So a case hands its datapath on, and the next one finds it
 //! as if it were new: every map of its programs is emptied. One that failed is not.
 

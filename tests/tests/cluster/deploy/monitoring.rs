@@ -24,10 +24,23 @@ const QUIET: [&str; 4] = [
     "Notes and warnings",
 ];
 /// What `promtool` says to names that MetalLB has chosen for what can go down again.
-const COMPLAINTS: [&str; 2] = [
+const COMPLAINTS: [&str; 3] = [
     r#"metallb_allocator_addresses_in_use_total non-counter metrics should not have "_total" suffix"#,
     r#"metallb_allocator_addresses_total non-counter metrics should not have "_total" suffix"#,
+    r#"metallb_bgp_announced_prefixes_total non-counter metrics should not have "_total" suffix"#,
 ];
+
+const ABSENT_ROUTER: &str = "\
+apiVersion: metallb.io/v1beta2
+kind: BGPPeer
+metadata: {name: absent, namespace: metallb-system}
+spec: {myASN: 64512, peerASN: 64513, peerAddress: 192.168.56.1}
+---
+apiVersion: metallb.io/v1beta1
+kind: BGPAdvertisement
+metadata: {name: all, namespace: metallb-system}
+spec: {}
+";
 
 #[test]
 fn prometheus_has_what_rules_and_dashboard_ask_for() {
@@ -82,6 +95,14 @@ fn prometheus_has_what_rules_and_dashboard_ask_for() {
         ask(&kube, rate).is_some_and(|it| !it.is_empty())
     });
 
+    // No alert, until there is a reason.
+    assert_eq!(alerts(&kube), BTreeSet::new());
+    kubectl(&kube, "create namespace metallb-system");
+    kube.apply(ABSENT_ROUTER).unwrap();
+    wait("the router is missed", || {
+        alerts(&kube).contains("NaruBgpSessionDown")
+    });
+
     // The names are those that there are, and that Prometheus would have.
     let mut offered: BTreeSet<String> = BTreeSet::new();
     let mut complaints: BTreeSet<String> = BTreeSet::new();
@@ -119,8 +140,7 @@ fn prometheus_has_what_rules_and_dashboard_ask_for() {
         });
     }
 
-    // No alert, until there is a reason.
-    assert_eq!(alerts(&kube), BTreeSet::new());
+    kubectl(&kube, "delete bgppeer absent -n metallb-system");
     scale(&kube, "web", 0);
     let scale = "scale deployment naru-controller -n naru-system --replicas=0";
     kubectl(&kube, scale);
