@@ -6,8 +6,8 @@ use naru_lab::{Kube, ServiceSpec};
 use serde_json::Value;
 
 use crate::scene::{
-    NODES, POOL, answering, class_room, kubectl, load, nest_server, none_failed, rolled_out, scale,
-    wait, wait_answering,
+    NODES, POOL, answering, class_room, kubectl, load, nest_server, none_failed, pods, rolled_out,
+    scale, wait, wait_answering,
 };
 
 /// What the nodes' agents have to say of their source, by `naru status`.
@@ -35,9 +35,11 @@ fn what_it_said_last_is_in_force_while_it_is_away() {
     scale(&kube, "nest-server", 3);
     // Each agent has a pause of its own before it asks again.
     wait("nothing is to be told any more", || notes(&kube).is_empty());
+    wait("two pods go", || pods(&kube, "nest-server").len() == 3);
     wait_answering(&kube, &url, 3);
-
     none_failed("API server away", requests);
+    // Beside the load, which takes turns too, three of five pods may have answered by chance.
+    wait_answering(&kube, &url, 3);
 
     // Agents that are started while it is away go on with what earlier ones left. By round robin
     // a connection outlives two moves of its address; this is three of them.
