@@ -16,12 +16,20 @@ use chitchat::{
     ChitchatMessage, Deserializable, Serializable,
     transport::{Socket, Transport},
 };
+use nix::sys::socket::{
+    setsockopt,
+    sockopt::{SndBuf, SndBufForce},
+};
+use socket2::SockRef;
 use tokio::{net::UdpSocket, time::Instant};
 
 use super::key::{Key, TAG};
 
 /// The most that a datagram over IPv4 carries.
 const LONGEST: usize = 65_507;
+/// Datagrams for a node that is off stay in the send buffer until ARP gives up, after three seconds.
+/// Twenty such nodes fill the default, and then nothing leaves for the others.
+const SEND_BUFFER: usize = 32 << 20;
 
 /// Gossip over UDP, every message authenticated.
 pub(super) struct Sealed {
@@ -123,8 +131,12 @@ impl Sealed {
 #[async_trait]
 impl Transport for Sealed {
     async fn open(&self, listen_addr: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
+        let socket = UdpSocket::bind(listen_addr).await?;
+        // Without CAP_NET_ADMIN, `net.core.wmem_max` is the limit.
+        setsockopt(&socket, SndBufForce, &SEND_BUFFER)
+            .or_else(|_| setsockopt(&socket, SndBuf, &SEND_BUFFER))?;
         Ok(Box::new(SealedSocket {
-            socket: UdpSocket::bind(listen_addr).await?,
+            socket,
             key: self.key.clone(),
             counters: Arc::clone(&self.counters),
             answers: self.answers.clone(),
@@ -146,7 +158,8 @@ impl Socket for SealedSocket {
         }
         let tag = self.key.tag(&datagram[TAG..]);
         datagram[..TAG].copy_from_slice(&tag);
-        match self.socket.send_to(&datagram, to).await {
+        // Never waits for room: the task that sends also receives.
+        match SockRef::from(&self.socket).send_to(&datagram, &to.into()) {
             Ok(_) => Counters::count(&self.counters.sent),
             // A cable that is out, a node that is off, a full queue: the next round sends
             // again, and silence is what others go by.

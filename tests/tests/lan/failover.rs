@@ -239,6 +239,21 @@ fn each_side_of_a_split_has_one_owner_and_the_whole_one_again() {
     assert!(alive.is_some_and(|it| it >= 15), "{outcome:?}");
 }
 
+/// The kernel holds gossip for them until ARP gives up, which must not delay gossip for the others.
+#[test]
+fn nodes_hear_each_other_while_many_others_are_switched_off() {
+    let absent = (150..200).map(|n| format!("--join=192.168.56.{n}"));
+    let options = cluster_options().services(tutorial_services());
+    let cluster = Cluster::start(Topology::nuc(), &options.args(absent)).unwrap();
+    // ARP gives up after three seconds.
+    sleep(Duration::from_secs(3));
+    for agent in cluster.agents() {
+        let gossip = &json(agent, "status")["gossip"];
+        assert_eq!(gossip["members"].as_object().unwrap().len(), 3, "{gossip}");
+        assert!(!agent.log().contains("disappeared"), "{}", agent.log());
+    }
+}
+
 #[test]
 #[ignore = "takes long: cargo xtask test --all"]
 fn owners_stay_while_all_cores_are_busy() {
