@@ -105,7 +105,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     if report.demand(&[Need::Build]).is_ok() {
         lines.extend(build(&tiers)?);
     }
-    let ahead = tiers.contains(&Tier::Kernel) && kernel::obstacle().is_none();
+    let ahead = tiers.iter().skip(1).any(|it| *it == Tier::Kernel) && kernel::obstacle().is_none();
     let mut preparing = ahead.then(|| thread::spawn(kernel::prepare));
     lines.extend(tiers.iter().map(|tier| {
         let run = || {
