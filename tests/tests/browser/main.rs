@@ -1,4 +1,5 @@
-//! The tier `browser`: the status page in Chromium, on a client's machine of a LAN.
+//! The tier `browser`: the status page in Chromium, on a client's machine of a LAN. Screenshots go
+//! to `target/tmp`.
 #![allow(clippy::unwrap_used)]
 
 use std::{
@@ -13,6 +14,9 @@ use tempfile::TempDir;
 
 const DRIVER: &str = "http://127.0.0.1:9515/session";
 const PATIENCE: Duration = Duration::from_secs(30);
+/// Keys, as WebDriver names them.
+const TAB: &str = "\u{e004}";
+const ENTER: &str = "\u{e007}";
 
 /// A window of Chromium, by the WebDriver protocol.
 struct Browser<'a> {
@@ -35,6 +39,7 @@ impl<'a> Browser<'a> {
         };
         let mut args = vec![
             "--headless".to_owned(),
+            "--hide-scrollbars".to_owned(),
             // This tier runs as root, for whom Chromium has no sandbox.
             "--no-sandbox".to_owned(),
             "--disable-background-networking".to_owned(),
@@ -89,6 +94,36 @@ impl<'a> Browser<'a> {
         until(PATIENCE, there).unwrap();
     }
 
+    fn press(&self, keys: &str) {
+        let events = keys
+            .chars()
+            .flat_map(|key| ["keyDown", "keyUp"].map(|event| json!({"type": event, "value": key})));
+        let keyboard = json!({"type": "key", "id": "keys", "actions": Vec::from_iter(events)});
+        let path = format!("/{}/actions", self.session);
+        self.ask(&path, &json!({"actions": [keyboard]}));
+    }
+
+    /// Presses Tab until such an element has the focus, and shows it.
+    #[track_caller]
+    fn tab_to(&self, selector: &str) {
+        let focused = format!("document.activeElement.matches('{selector}:focus-visible')");
+        let reached = (0..30).any(|_| {
+            self.press(TAB);
+            self.run(&focused) == true
+        });
+        assert!(reached, "Tab does not lead to {selector}");
+    }
+
+    fn screenshot(&self, name: &str) {
+        let params = json!({"captureBeyondViewport": true});
+        let command = json!({"cmd": "Page.captureScreenshot", "params": params});
+        let taken = self.ask(&format!("/{}/goog/cdp/execute", self.session), &command);
+        let file = format!("{}/{name}.png", env!("CARGO_TARGET_TMPDIR"));
+        let decode = ["-c", "base64 -d >\"$0\"", &file];
+        let png = taken["data"].as_str().unwrap();
+        self.machine.feed("sh", &decode, png).unwrap();
+    }
+
     /// What the browser complains of, blocked scripts and styles among it.
     fn complaints(&self) -> Value {
         self.ask(
@@ -108,31 +143,55 @@ impl Drop for Browser<'_> {
     }
 }
 
+const PAGE: &str = "http://192.168.56.101:7948/";
+
+/// One test, because Chromium and three agents take all cores.
 #[test]
-fn the_page_fits_and_renews_itself_and_tells_of_a_silent_agent() {
+fn the_status_page_works_in_a_browser() {
     let options = ClusterOptions::new(naru()).args(["--metrics", "0.0.0.0:7948"]);
     let cluster = Cluster::start(Topology::nuc(), &options).unwrap();
     let client = cluster.lab().client();
-    let page = "http://192.168.56.101:7948/";
-    for (width, scheme) in [(1280, &[][..]), (360, &["--force-dark-mode"])] {
-        let browser = Browser::open(client.namespace(), width, scheme);
-        browser.go(page);
-        browser.wait("document.querySelectorAll('.nodes li').length === 3");
-        browser.wait(&format!("innerWidth === {width}"));
-        browser.wait("document.documentElement.scrollWidth <= innerWidth");
-        assert_eq!(browser.complaints(), json!([]));
-    }
+    fits_light_and_dark_screens(client.namespace());
 
     let browser = Browser::open(client.namespace(), 360, &[]);
-    browser.go(page);
-    browser.run("document.querySelector('tbody details').open = true");
-    let late = ServiceSpec::new("a-late-one", [192, 168, 56, 14].into(), 80, 3000);
-    let pods = cluster.lab().topology().pods.iter().map(Endpoint::from);
-    cluster.manifests().endpoints(&late, pods).unwrap();
-    cluster.manifests().service(&late).unwrap();
-    browser.wait("document.querySelector('tbody').textContent.includes('a-late-one')");
+    browser.go(PAGE);
+    browser.tab_to("tbody summary");
+    browser.press(ENTER);
+    renews_itself_with_names_as_text(&browser, &cluster);
     browser.wait("document.querySelectorAll('tbody details[open]').length === 1");
+    browser.wait("document.activeElement.matches('details[open] summary')");
+
+    browser.tab_to("#q");
+    browser.press("late");
+    browser.wait("document.querySelectorAll('tbody tr').length === 1");
+
     browser.wait("document.querySelector('#silence').hidden");
     cluster.agent("nuc01").unwrap().kill().unwrap();
     browser.wait("document.querySelector('#silence').textContent.startsWith('No answer')");
+}
+
+fn fits_light_and_dark_screens(machine: &NetNs) {
+    let dark = ["--force-dark-mode"];
+    for (name, width, flags) in [("desktop", 1280, &[][..]), ("phone", 360, &dark)] {
+        let browser = Browser::open(machine, width, flags);
+        browser.go(PAGE);
+        browser.wait("document.querySelectorAll('.nodes li').length === 3");
+        browser.wait(&format!("innerWidth === {width}"));
+        browser.wait("document.documentElement.scrollWidth <= innerWidth");
+        let red = "getComputedStyle(document.body).backgroundColor.match(/\\d+/)[0]";
+        assert_eq!(browser.run(&format!("{red} < 128")), flags == dark);
+        assert_eq!(browser.complaints(), json!([]));
+        browser.screenshot(name);
+    }
+}
+
+fn renews_itself_with_names_as_text(browser: &Browser<'_>, cluster: &Cluster) {
+    let late = ServiceSpec::new("a-late-one", [192, 168, 56, 14].into(), 80, 3000);
+    let pods = cluster.lab().topology().pods.iter();
+    let mut pods: Vec<_> = pods.map(Endpoint::from).collect();
+    pods[0].pod = "x<img>".to_owned();
+    cluster.manifests().endpoints(&late, pods).unwrap();
+    cluster.manifests().service(&late).unwrap();
+    browser.wait("document.querySelector('tbody').textContent.includes('x<img>')");
+    assert_eq!(browser.run("document.images.length"), 0);
 }
