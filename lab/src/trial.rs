@@ -48,6 +48,8 @@ pub struct Plan {
 pub struct Seen {
     /// When it happened: just before the first thing was done.
     pub fault: Duration,
+    /// When the last thing was done.
+    pub done: Duration,
     /// The time from one question for the owner to the next.
     pub period: Duration,
     /// What the client asked and got.
@@ -160,6 +162,7 @@ impl Plan {
         sleep(self.before);
         let fault = began.elapsed();
         act(cluster)?;
+        let done = began.elapsed();
         let calm = self.wait_calm(began, &prober, near.as_ref());
         let recent = Duration::from_secs(1);
         let connections = held.stop()?.into_iter();
@@ -177,6 +180,7 @@ impl Plan {
         });
         Ok(Seen {
             fault,
+            done,
             period: asking,
             requests,
             flows: living_flows(cluster, &kept),

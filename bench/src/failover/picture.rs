@@ -111,6 +111,7 @@ mod tests {
         let seen = |lost: std::ops::Range<u64>| Seen {
             flows: Vec::new(),
             fault: ms(1000),
+            done: ms(1000),
             period: ms(1),
             requests: Requests((0..3000).map(|i| one(i, lost.contains(&i))).collect()),
             near: ArpReplies::default(),
