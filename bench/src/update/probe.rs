@@ -160,8 +160,13 @@ mod tests {
     fn another_pod_is_seen_by_its_first_answer_and_silence_is_lost() {
         let server = UdpSocket::bind("127.0.0.1:0").unwrap();
         let to = server.local_addr().unwrap();
+        let (seen, has_seen) = std::sync::mpsc::channel();
         let serving = std::thread::spawn(move || {
             for pod in ["a", "a", "", "b"] {
+                // Of answers that come together, the prober sees only the newest.
+                if pod == "b" {
+                    has_seen.recv().unwrap();
+                }
                 let mut buffer = [0; 64];
                 let (length, client) = server.recv_from(&mut buffer).unwrap();
                 let answer = [pod.as_bytes(), b"\n", &buffer[..length]].concat();
@@ -172,6 +177,7 @@ mod tests {
         });
         let mut prober = Prober::new(to, From::One(connect(to).unwrap()));
         prober.until(|pod| pod == "a").unwrap();
+        seen.send(()).unwrap();
         prober.until(|pod| pod != "a").unwrap();
         assert_eq!((prober.pod(), prober.newest.0), ("b", 4));
         serving.join().unwrap();
