@@ -1,12 +1,7 @@
 //! Nodes that elect the owner of an address, and what clients see when something happens
 //! to it. A few runs each; `cargo xtask bench failover` makes many.
 
-use std::{
-    collections::BTreeSet,
-    net::Ipv4Addr,
-    thread::sleep,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeSet, net::Ipv4Addr, thread::sleep, time::Duration};
 
 use naru_lab::{
     Algorithm, Burners, Cluster, Endpoint, Fate, Fault, Plan, Seen, ServiceSpec, Topology, UPLINK,
@@ -56,9 +51,7 @@ fn answering(cluster: &Cluster, seen: &Seen, since: Duration) -> BTreeSet<String
 
 /// What is seen of a fault of the owner, and of its end.
 fn both(cluster: &Cluster, plan: &Plan, fault: Fault, owner: &str) -> [Seen; 2] {
-    let began = Instant::now();
     let first = plan.observe(cluster, |it| fault.begin(it, owner)).unwrap();
-    sleep(fault.lasts().saturating_sub(began.elapsed()));
     let second = plan.observe(cluster, |it| fault.end(it, owner)).unwrap();
     [first, second]
 }
