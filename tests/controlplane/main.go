@@ -1,5 +1,6 @@
 // A cluster's own programs, in one: etcd, Kubernetes' API server, controllers, scheduler and
-// kubelet, kubectl, Helm, CoreDNS and metrics-server, each by a link of its name.
+// kubelet, kube-proxy, kubectl, Helm, CoreDNS, metrics-server, Flannel and a NetworkPolicy controller,
+// each by a link of its name.
 package main
 
 import (
@@ -21,6 +22,7 @@ import (
 	"k8s.io/kubectl/pkg/cmd/util"
 	apiserver "k8s.io/kubernetes/cmd/kube-apiserver/app"
 	controllers "k8s.io/kubernetes/cmd/kube-controller-manager/app"
+	proxy "k8s.io/kubernetes/cmd/kube-proxy/app"
 	scheduler "k8s.io/kubernetes/cmd/kube-scheduler/app"
 	kubelet "k8s.io/kubernetes/cmd/kubelet/app"
 )
@@ -29,12 +31,15 @@ import (
 var programs = map[string]func() int{
 	"coredns":                 dns,
 	"etcd":                    etcd,
+	"flanneld":                plainProgram(flanneld),
+	"kube-proxy":              cobraProgram(proxy.NewProxyCommand),
+	"network-policies":        plainProgram(networkPolicies),
 	"helm":                    helm,
-	"kube-apiserver":          kubernetes(apiserver.NewAPIServerCommand),
-	"kube-controller-manager": kubernetes(controllers.NewControllerManagerCommand),
-	"kube-scheduler":          kubernetes(func() *cobra.Command { return scheduler.NewSchedulerCommand() }),
+	"kube-apiserver":          cobraProgram(apiserver.NewAPIServerCommand),
+	"kube-controller-manager": cobraProgram(controllers.NewControllerManagerCommand),
+	"kube-scheduler":          cobraProgram(func() *cobra.Command { return scheduler.NewSchedulerCommand() }),
 	"kubectl":                 kubectl,
-	"kubelet":                 kubernetes(func() *cobra.Command { return kubelet.NewKubeletCommand(context.Background()) }),
+	"kubelet":                 cobraProgram(func() *cobra.Command { return kubelet.NewKubeletCommand(context.Background()) }),
 	"metrics-server":          metrics,
 }
 
@@ -56,8 +61,22 @@ func etcd() int {
 	return 0
 }
 
-func kubernetes(command func() *cobra.Command) func() int {
+func cobraProgram(command func() *cobra.Command) func() int {
 	return func() int { return cli.Run(command()) }
+}
+
+func plainProgram(run func() error) func() int {
+	return func() int {
+		if err := run(); err != nil {
+			fmt.Fprintln(os.Stderr, err)
+			return 1
+		}
+		return 0
+	}
+}
+
+func arguments() []string {
+	return os.Args[1:]
 }
 
 func kubectl() int {

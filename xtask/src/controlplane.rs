@@ -3,6 +3,7 @@
 
 use std::{
     env,
+    fs::File,
     io::{BufRead, BufReader},
     os::unix::fs::symlink,
     path::{Path, PathBuf},
@@ -18,17 +19,20 @@ use crate::{
 };
 
 /// What there has to be of it, each a program of this name.
-const PROGRAMS: [&str; 10] = [
+const PROGRAMS: [&str; 13] = [
     "agnhost",
     "coredns",
     "etcd",
+    "flanneld",
     "helm",
     "kube-apiserver",
     "kube-controller-manager",
+    "kube-proxy",
     "kube-scheduler",
     "kubectl",
     "kubelet",
     "metrics-server",
+    "network-policies",
 ];
 /// The one that is a program of its own, and where it is.
 const ALONE: (&str, &str) = ("agnhost", "k8s.io/kubernetes/test/images/agnhost");
@@ -43,8 +47,10 @@ const PROBE: (&str, &str) = (
 const GATEWAY_API: (&str, &str) = ("sigs.k8s.io/gateway-api", "v1.2.1");
 /// The server in the pods of its conformance suite.
 const ECHO: &str = "sigs.k8s.io/gateway-api/conformance/echo-basic";
+/// MetalLB's module. `speaker` and `controller` are packages in it.
+const METALLB: &str = "go.universe.tf/metallb";
 /// So many packages of Go are in it, and after so many the build says how far it is.
-const PACKAGES: usize = 3200;
+const PACKAGES: usize = 3400;
 const STEP: usize = 200;
 /// The module that its version is that of.
 const KUBERNETES: &str = "k8s.io/kubernetes ";
@@ -57,10 +63,27 @@ pub(crate) fn programs() -> Result<PathBuf> {
     if lacking(&dir).is_empty() {
         return Ok(dir);
     }
+    let _lock = lock_builds()?;
+    if lacking(&dir).is_empty() {
+        return Ok(dir);
+    }
     match build(&sources, &dir) {
         Ok(()) => Ok(dir),
         Err(error) => instead(&error, env::var_os(ASSETS).map(PathBuf::from)),
     }
+}
+
+/// Waits for other checkouts, which share the cache: a second build at once would only halve the
+/// speed of the first. The lock is held until the file is dropped.
+fn lock_builds() -> Result<File> {
+    let path = host::cache()?.join("controlplane.lock");
+    let failed = || format!("cannot lock {}", path.display());
+    let file = File::create(&path).with_context(failed)?;
+    if file.try_lock().is_err() {
+        println!("waiting for another build of the control plane");
+        file.lock().with_context(failed)?;
+    }
+    Ok(file)
 }
 
 fn build(sources: &Path, dir: &Path) -> Result<()> {
@@ -126,6 +149,23 @@ pub(crate) fn gateway() -> Result<[PathBuf; 3]> {
     Ok([suite, crds, old.join("config/crd/experimental")])
 }
 
+/// Builds MetalLB, and returns a directory with its programs `speaker` and `controller` and with its
+/// release manifest `metallb-native.yaml`.
+pub(crate) fn metallb() -> Result<PathBuf> {
+    let sources = host::root().join("tests/controlplane");
+    let dir = programs()?.join("metallb");
+    for name in ["speaker", "controller"] {
+        let package = format!("{METALLB}/{name}");
+        build_missing(&sources, &[(&dir.join(name), &["build"], &package)])?;
+    }
+    let manifest = dir.join("metallb-native.yaml");
+    if !manifest.is_file() {
+        let released = module(&sources, METALLB)?.join("config/manifests/metallb-native.yaml");
+        files::copy(&released, &manifest)?;
+    }
+    Ok(dir)
+}
+
 /// Downloads a Go module, and returns its directory.
 fn module(from: &Path, name: &str) -> Result<PathBuf> {
     let go = go::find().context("there is no Go")?;
@@ -153,6 +193,10 @@ fn module(from: &Path, name: &str) -> Result<PathBuf> {
 /// Builds each program that does not exist, by a command of Go and a package.
 fn build_missing(sources: &Path, programs: &[(&PathBuf, &[&str], &str)]) -> Result<()> {
     for &(program, verb, package) in programs {
+        if program.is_file() {
+            continue;
+        }
+        let _lock = lock_builds()?;
         if program.is_file() {
             continue;
         }
@@ -270,8 +314,8 @@ mod tests {
             files::write(&dir.path().join(name), "").unwrap();
         }
         let error = used(Some(dir.path())).unwrap_err();
-        let lacking = "has no agnhost, coredns, helm, kube-controller-manager, kube-scheduler, \
-                       kubelet, metrics-server:";
+        let lacking = "has no agnhost, coredns, flanneld, helm, kube-controller-manager, \
+                       kube-proxy, kube-scheduler, kubelet, metrics-server, network-policies:";
         assert!(error.contains(lacking), "{error}");
         for name in PROGRAMS {
             files::write(&dir.path().join(name), "").unwrap();

@@ -45,6 +45,7 @@ fn with_cluster(mut test: Run) -> Result<Run> {
 
 pub(super) fn run(tail: &[String]) -> Result<Tally> {
     let mut test = with_cluster(Run::of(Tier::Cluster)?.by_root().libtest())?;
+    test.env("NARU_METALLB", controlplane::metallb()?);
     let told = host::target().join("walkthroughs");
     match fs::remove_file(&told) {
         Err(error) if error.kind() != ErrorKind::NotFound => {
