@@ -26,8 +26,8 @@ Examples:
     /// Connections and requests a second, beside other balancers and none
     #[command(after_help = "\
 Builds a LAN with a node for each balancer (none, kube-proxy's rules for nftables, HAProxy, Naru)
-and nginx as the pods. wrk sends requests through each in turn: over kept connections, and over one
-connection each. Needs root, or sudo.
+and nginx as the pods. wrk sends requests through each in turn: over keep-alive connections, and over
+one connection each. Needs root, or sudo.
 
 Examples:
   cargo xtask bench connect                          about 10 minutes

@@ -5,8 +5,9 @@
 //! Inlined, the paths of one stage would multiply by those of the next. (The kernel's
 //! documentation has it in Documentation/bpf/verifier.rst; since Linux 5.6.)
 //!
-//! A stage has the name of the function that it calls. Arguments and results are numbers; all else stands in scratch memory ([`Headers`], [`Work`]),
-//! which whoever calls a stage must take hold of anew afterwards.
+//! Most stages have the name of the function that they call; `bypass` calls `direct::arrive`, and
+//! `way` calls `route::leave`. Arguments and results are numbers. All other data is in scratch
+//! memory ([`Headers`], [`Work`]), which the caller must look up again after each stage.
 
 use aya_ebpf::{
     bindings::{__sk_buff, xdp_action, xdp_md},

@@ -37,7 +37,7 @@ const SERIES: [Series; 4] = [
     Series {
         how: Use::KeepAlive,
         masquerades: false,
-        title: "Requests over kept connections",
+        title: "Requests over keep-alive connections",
         bound: 1.05,
         picture: Some("connect-keep-alive.svg"),
     },
@@ -58,7 +58,7 @@ const SERIES: [Series; 4] = [
     Series {
         how: Use::KeepAlive,
         masquerades: true,
-        title: "Requests over kept connections, on nodes with Flannel's rules",
+        title: "Requests over keep-alive connections, on nodes with Flannel's rules",
         bound: 1.2,
         picture: None,
     },

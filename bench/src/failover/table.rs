@@ -37,8 +37,8 @@ const REQUESTS: [Column; 3] = [
 ];
 const OWNERS: [Column; 4] = [
     ("without an owner, ms", "unowned_ms", |it| it.unowned),
-    ("with two, ms", "two_owners_ms", |it| it.several),
-    ("last two after, ms", "single_after_ms", |it| {
+    ("two owners, ms", "two_owners_ms", |it| it.several),
+    ("one owner after, ms", "single_after_ms", |it| {
         it.single_after
     }),
     ("changes of owner", "changes", |it| it.changes as u64),
@@ -162,7 +162,7 @@ mod tests {
         };
         let expected = "node-off: node switched off, 3 nodes: runs 3; longest gap, ms 700 (900); \
                         requests lost 60; last loss after, ms 700; without an owner, ms 600; \
-                        with two, ms 0; last two after, ms 0; changes of owner 1; \
+                        two owners, ms 0; one owner after, ms 0; changes of owner 1; \
                         connections broken 10 pod gone of 90";
         assert_eq!(row.line(), expected);
     }

@@ -136,6 +136,7 @@ mode dsr do not pass this node, and are not counted.")]
 Naru records a flow only if the Maglev table alone cannot find its backend. These are recorded:
   - flows of round-robin services, and of services with session affinity
   - flows in mode nat, and UDP flows to pods of this node
+  - with --gossip-key, all flows of services that are not in mode dsr with policy Cluster
   - flows that began before or during a change of backends
   - flows that began while another node had the address (state returned: they go back to it)
 `naru services` counts all new flows. IDLE can be up to 70 s too high while only the backend sends.
