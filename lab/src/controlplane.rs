@@ -28,7 +28,7 @@ const KEY: &str = "service-accounts.key";
 /// By which servers behind the API server know it, such as metrics-server.
 const PROXY: &str = "front-proxy";
 /// Whence Services have their cluster IPs.
-const SERVICES: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 96, 0, 0), 16);
+pub(crate) const SERVICES: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 96, 0, 0), 16);
 /// A node that was silent for so long is gone, and its pods are made elsewhere after this many
 /// seconds: minutes by default, which nobody waits for in a lab.
 const SILENT: &str = "10s";
@@ -123,7 +123,7 @@ impl ControlPlane {
         let server = format!(
             "--etcd-servers=http://127.0.0.1:2379 --bind-address {address} \
              --advertise-address {address} --secure-port {PORT} --cert-dir {dir} \
-             --token-auth-file {dir}/tokens.csv --authorization-mode=RBAC \
+             --token-auth-file {dir}/tokens.csv --authorization-mode=RBAC --allow-privileged \
              --service-cluster-ip-range {services} \
              --service-account-issuer=https://kubernetes.default.svc \
              --service-account-signing-key-file {dir}/{KEY} \

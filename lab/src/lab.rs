@@ -89,7 +89,7 @@ impl Lab {
     }
 
     /// The `naru-lab` that pods run.
-    pub(crate) fn program(&self) -> &Path {
+    pub fn program(&self) -> &Path {
         &self.program
     }
 

@@ -129,9 +129,9 @@ impl Kube {
     /// What is to be changed for the lab.
     fn overlay(&self, options: &KubeOptions) -> Value {
         let topology = self.lab.topology();
-        let mut args = vec![format!("--interface={UPLINK}")];
+        let mut args = Vec::new();
         if topology.pod_routes == PodRoutes::Vxlan {
-            args.push(format!("--interface={TUNNEL}"));
+            args.extend([UPLINK, TUNNEL].map(|name| format!("--interface={name}")));
         }
         args.extend(options.args.iter().cloned());
         let server = topology

@@ -3,12 +3,14 @@
 use std::{
     fs,
     io::ErrorKind,
+    os::unix::fs::{PermissionsExt, symlink},
     path::{Path, PathBuf},
 };
 
 use ipnet::IpNet;
 use serde_json::json;
 
+use super::neighbours::PodNetwork;
 use crate::{
     cgroup::Cgroup,
     cluster::write_private,
@@ -23,6 +25,11 @@ use crate::{
 
 /// What the first process does.
 const SCRIPT: &str = include_str!("machine.sh");
+/// The CNI plugin of the Calico imitation.
+const CALICO_PLUGIN: &str = include_str!("calico-cni.sh");
+/// The machine's CNI plugins that nodes use, and the directory in which Debian installs them.
+const PLUGINS: [&str; 4] = ["bridge", "host-local", "loopback", "portmap"];
+const PLUGIN_DIR: &str = "/usr/lib/cni";
 /// Where a pod of the node finds the node's cgroup.
 pub(super) const CGROUP: &str = "/run/cgroup";
 /// What is left of the LAN's 1,500 bytes in a tunnel.
@@ -45,7 +52,13 @@ pub(super) struct Machine {
 
 impl Machine {
     /// Makes one that has no power yet. `programs` has the kubelet.
-    pub(super) fn make(lab: &Lab, node: &Node, programs: &Path, config: &Path) -> Result<Self> {
+    pub(super) fn make(
+        lab: &Lab,
+        node: &Node,
+        network: PodNetwork,
+        programs: &Path,
+        config: &Path,
+    ) -> Result<Self> {
         let disk = lab.disks().join(&node.name);
         let machine = Self {
             namespace: lab.node(&node.name).clone(),
@@ -61,12 +74,14 @@ impl Machine {
             families: lab.topology().ip_families,
             disk,
         };
-        let mtu = match lab.topology().pod_routes {
-            PodRoutes::Lan | PodRoutes::Router => 1500,
-            PodRoutes::Vxlan => TUNNELLED,
+        let mtu = match (network, lab.topology().pod_routes) {
+            (PodNetwork::Lab, PodRoutes::Lan | PodRoutes::Router) => 1500,
+            _ => TUNNELLED,
         };
         machine.write("var/lib/containerd.toml", &containerd())?;
-        machine.write("var/lib/cni/conf/10-pods.conflist", &machine.pods(mtu))?;
+        machine.install_cni_plugins()?;
+        let conflist = machine.cni_config(network, mtu);
+        machine.write("var/lib/cni/conf/10-pods.conflist", &conflist)?;
         machine.write("var/lib/kubelet/config.json", &machine.config())?;
         let config = fs::read_to_string(config).map_err(Error::io(config.display()))?;
         write_private(&machine.file("var/lib/kubelet/kubeconfig"), &config)?;
@@ -77,7 +92,7 @@ impl Machine {
         let tmp = machine.disk.join("var/tmp");
         fs::create_dir_all(&tmp).map_err(Error::io(tmp.display()))?;
         let run = machine.disk.join("var/run");
-        std::os::unix::fs::symlink("/run", &run).map_err(Error::io(run.display()))?;
+        symlink("/run", &run).map_err(Error::io(run.display()))?;
         Ok(machine)
     }
 
@@ -158,8 +173,20 @@ impl Machine {
         config.to_string()
     }
 
-    /// How pods are plugged into the node's bridge, which is there already.
-    fn pods(&self, mtu: u32) -> String {
+    fn install_cni_plugins(&self) -> Result<()> {
+        let script = "var/lib/cni/bin/calico-imitation";
+        self.write(script, CALICO_PLUGIN)?;
+        let script = self.file(script);
+        let executable = fs::Permissions::from_mode(0o755);
+        fs::set_permissions(&script, executable).map_err(Error::io(script.display()))?;
+        PLUGINS.iter().try_for_each(|name| {
+            let link = script.with_file_name(name);
+            symlink(Path::new(PLUGIN_DIR).join(name), &link).map_err(Error::io(link.display()))
+        })
+    }
+
+    /// Returns the CNI configuration of the node's pods. The bridge exists already.
+    fn cni_config(&self, network: PodNetwork, mtu: u32) -> String {
         let nets = self.families.nets(self.node.pod_net);
         let ranges = nets.iter().map(|it| json!([{ "subnet": it.to_string() }]));
         let routes = nets.iter().map(|it| match it {
@@ -167,17 +194,24 @@ impl Machine {
             IpNet::V6(_) => json!({ "dst": "::/0" }),
         });
         let (ranges, routes): (Vec<_>, Vec<_>) = (ranges.collect(), routes.collect());
-        let config = json!({
-            "cniVersion": "0.4.0",
-            "name": "pods",
-            "plugins": [{
+        let ipam = json!({ "type": "host-local", "ranges": ranges, "routes": routes });
+        let main_plugin = match network {
+            PodNetwork::Lab | PodNetwork::Flannel => json!({
                 "type": "bridge",
                 "bridge": "cni0",
                 "isGateway": true,
                 "hairpinMode": true,
                 "mtu": mtu,
-                "ipam": { "type": "host-local", "ranges": ranges, "routes": routes },
-            }, {
+                "ipam": ipam,
+            }),
+            PodNetwork::CalicoImitation => {
+                json!({ "type": "calico-imitation", "mtu": mtu, "ipam": ipam })
+            }
+        };
+        let config = json!({
+            "cniVersion": "0.4.0",
+            "name": "pods",
+            "plugins": [main_plugin, {
                 "type": "portmap",
                 "capabilities": { "portMappings": true },
             }],
@@ -204,7 +238,7 @@ fn containerd() -> String {
   [plugins.\"io.containerd.grpc.v1.cri\".registry]
     config_path = \"/var/lib/registries\"
   [plugins.\"io.containerd.grpc.v1.cri\".cni]
-    bin_dir = \"/usr/lib/cni\"
+    bin_dir = \"/var/lib/cni/bin\"
     conf_dir = \"/var/lib/cni/conf\"
 "
     .to_owned()

@@ -6,12 +6,17 @@ mod client;
 mod deployed;
 mod endpoints;
 mod machine;
+mod neighbours;
 mod objects;
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
 use self::machine::Machine;
-pub use self::{deployed::Deployed, endpoints::ReadySince};
+pub use self::{
+    deployed::Deployed,
+    endpoints::ReadySince,
+    neighbours::{KubeProxy, PodNetwork},
+};
 use crate::{
     background::Background,
     cgroup::Cgroup,
@@ -36,10 +41,17 @@ pub struct KubeOptions {
     /// The archive of the image that the cluster runs.
     pub image: PathBuf,
     /// The directory with `etcd`, `kube-apiserver`, `kube-controller-manager`, `kube-scheduler`,
-    /// `kubelet`, `kubectl`, `coredns`, `metrics-server` and `agnhost`.
+    /// `kubelet`, `kubectl`, `coredns`, `metrics-server`, `agnhost`, `kube-proxy`, `flanneld` and
+    /// `network-policies`.
     pub control_plane: PathBuf,
     /// The machines; without pods.
     pub topology: Topology,
+    /// The software that connects the pods.
+    pub pod_network: PodNetwork,
+    /// The kube-proxy that runs before Naru is installed. [`Kube::set_kube_proxy`] changes it later.
+    pub kube_proxy: KubeProxy,
+    /// Whether NetworkPolicies are enforced.
+    pub network_policies: bool,
     /// So many controllers.
     pub controllers: usize,
     /// Further arguments of each agent.
@@ -72,6 +84,9 @@ impl KubeOptions {
             image: image.into(),
             control_plane: control_plane.into(),
             topology: Topology::nuc_without_pods(),
+            pod_network: PodNetwork::Lab,
+            kube_proxy: KubeProxy::None,
+            network_policies: false,
             controllers: 1,
             args: Vec::new(),
             controller_args: Vec::new(),
@@ -82,6 +97,7 @@ impl KubeOptions {
 impl Kube {
     /// Starts all of it; returns when the nodes and the agents are ready.
     pub fn start(options: KubeOptions) -> Result<Self> {
+        neighbours::check_options(&options)?;
         let lab = Lab::build(options.topology.clone())?;
         let nodes = lab.topology().nodes.clone();
         let (first, dir) = (lab.node(&nodes[0].name), lab.dir().join("controlplane"));
@@ -104,8 +120,9 @@ impl Kube {
         };
         for node in &nodes {
             let (name, config) = (&node.name, kube.plane.kubeconfig());
-            let programs = &kube.options.control_plane;
-            let machine = Machine::make(&kube.lab, node, programs, &config)?;
+            let (programs, network) = (&kube.options.control_plane, kube.options.pod_network);
+            neighbours::prepare_node(&kube.lab, node, network)?;
+            let machine = Machine::make(&kube.lab, node, network, programs, &config)?;
             machine.start()?;
             let naru = Naru {
                 program: kube.options.naru.clone(),
@@ -121,13 +138,18 @@ impl Kube {
         for machine in kube.machines.values() {
             kube.wait_node(machine)?;
         }
-        kube.deploy()?;
+        kube.start_neighbours(|| kube.deploy())?;
         Ok(kube)
     }
 
     /// The LAN.
     pub fn lab(&self) -> &Lab {
         &self.lab
+    }
+
+    /// Returns the options that the cluster was started with.
+    pub fn options(&self) -> &KubeOptions {
+        &self.options
     }
 
     /// The control plane.
@@ -178,10 +200,12 @@ impl Kube {
     /// Gives it back.
     pub fn on(&self, node: &str) -> Result<()> {
         let machine = known(&self.machines, node)?;
+        self.reset_neighbours(node)?;
         self.lab.heal(node)?;
         machine.start()?;
         self.wait_node(machine)?;
-        self.agent(node)?.wait_ready(PATIENCE)
+        self.agent(node)?.wait_ready(PATIENCE)?;
+        self.wait_for_pod_network()
     }
 
     /// Whether a node has no power.

@@ -112,6 +112,7 @@ const PROGRAMS: [(&[Need], &str); 16] = [
         &[Need::ControlPlane],
         "containerd          containerd         run containers on a cluster's nodes
          runc                runc               run containers on a cluster's nodes
+         ipset               ipset              enforce NetworkPolicies on a cluster's nodes
          nc.openbsd          netcat-openbsd     ask ports from containers
          wget                wget               fetch pages from containers
          prometheus          prometheus         read metrics, and check the rules

@@ -4,6 +4,7 @@
 mod demo;
 mod ingress;
 mod play;
+mod reach;
 mod reflect;
 mod server;
 
@@ -50,6 +51,9 @@ enum Command {
     /// Serves as a pod.
     #[command(hide = true)]
     Pod(server::Args),
+    /// Checks that addresses lead to pods.
+    #[command(hide = true)]
+    Reach(reach::Args),
     /// Serves as an ingress controller, in a pod.
     #[command(hide = true)]
     Ingress(ingress::Args),
@@ -63,6 +67,7 @@ fn main() -> ExitCode {
         Command::Testbed { dir } => naru_lab::testbed::write(&Topology::nuc(), &dir)
             .with_context(|| format!("cannot write below {}", dir.display())),
         Command::Pod(args) => server::run(args),
+        Command::Reach(args) => reach::run(&args),
         Command::Ingress(args) => ingress::run(args),
     };
     match result {

@@ -4,6 +4,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
 
 use anyhow::{Context, Error};
+use naru_lab::KubeProxy;
 use serde::{Deserialize, Serialize};
 
 use super::record::Record;
@@ -30,6 +31,12 @@ pub(super) enum Request {
     On {
         /// The node
         node: String,
+    },
+    /// Start kube-proxy in a cluster, change its mode, or remove it with its rules
+    KubeProxy {
+        /// The mode
+        #[arg(value_enum)]
+        mode: KubeProxy,
     },
     /// Show the machines, their state, and which node owns each address
     Status,

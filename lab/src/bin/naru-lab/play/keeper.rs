@@ -8,6 +8,7 @@ use std::path::Path;
 use std::time::Instant;
 
 use anyhow::{Context, bail};
+use naru_lab::KubeProxy;
 
 use super::ask::{Reply, Request};
 use super::kept::{self, Kept};
@@ -81,6 +82,13 @@ fn act(kept: &dyn Kept, request: &Request) -> anyhow::Result<String> {
             kept.on(node)?;
             let took = began.elapsed().as_secs_f64();
             format!("{node} is on again; its agent was ready after {took:.1} s")
+        }
+        Request::KubeProxy { mode } => {
+            kept.set_kube_proxy(*mode)?;
+            match mode {
+                KubeProxy::None => "kube-proxy and its rules are removed".to_owned(),
+                mode => format!("kube-proxy runs in {} mode", mode.name()),
+            }
         }
         Request::Status => show::status(kept)?,
         Request::Down => String::new(),

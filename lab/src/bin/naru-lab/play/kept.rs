@@ -7,11 +7,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use anyhow::Context;
+use anyhow::{Context, bail};
 use comfy_table::{Table, presets::NOTHING};
 use naru_lab::{
-    Algorithm, Cluster, ClusterOptions, Condition, Kube, KubeOptions, Lab, Protocol, Result,
-    ServiceSpec, tutorial_services,
+    Algorithm, Cluster, ClusterOptions, Condition, Kube, KubeOptions, KubeProxy, Lab, Protocol,
+    Result, ServiceSpec, tutorial_services,
 };
 
 use super::{Parts, Wanted};
@@ -30,6 +30,7 @@ pub(super) trait Kept {
     fn is_off(&self, node: &str) -> bool;
     fn off(&self, node: &str) -> Result<()>;
     fn on(&self, node: &str) -> Result<()>;
+    fn set_kube_proxy(&self, mode: KubeProxy) -> anyhow::Result<()>;
     /// What is served, and by whom, for people.
     fn services(&self) -> Result<String>;
     /// An address that is served, and its port.
@@ -96,6 +97,10 @@ impl Kept for Cluster {
 
     fn on(&self, node: &str) -> Result<()> {
         self.on(node)
+    }
+
+    fn set_kube_proxy(&self, _: KubeProxy) -> anyhow::Result<()> {
+        bail!("this lab has no cluster for kube-proxy: create one with `lab up nuc --kubernetes`")
     }
 
     fn services(&self) -> Result<String> {
@@ -165,6 +170,9 @@ fn kubernetes(naru: &Path, cluster: &Parts, wanted: &Wanted) -> anyhow::Result<K
     let image = image.context("--kubernetes needs --image")?;
     let options = KubeOptions {
         topology: wanted.nodes(),
+        pod_network: wanted.pod_network,
+        kube_proxy: wanted.kube_proxy,
+        network_policies: wanted.network_policies,
         ..KubeOptions::new(naru, image, plane)
     };
     let kube = Kube::start(options)?;
@@ -217,6 +225,10 @@ impl Kept for Kube {
 
     fn on(&self, node: &str) -> Result<()> {
         self.on(node)
+    }
+
+    fn set_kube_proxy(&self, mode: KubeProxy) -> anyhow::Result<()> {
+        Ok(self.set_kube_proxy(mode)?)
     }
 
     fn services(&self) -> Result<String> {

@@ -16,7 +16,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use naru_lab::{IpFamilies, OwnerChoice, Topology};
+use naru_lab::{IpFamilies, KubeProxy, OwnerChoice, PodNetwork, Topology};
 
 use ask::Request;
 use record::Record;
@@ -97,6 +97,27 @@ pub(crate) struct Wanted {
         value_name = "FAMILIES"
     )]
     ip_families: IpFamilies,
+    /// The software that connects the cluster's pods
+    #[arg(
+        long,
+        value_enum,
+        default_value_t,
+        requires = "kubernetes",
+        value_name = "NETWORK"
+    )]
+    pod_network: PodNetwork,
+    /// Run kube-proxy in this mode
+    #[arg(
+        long,
+        value_enum,
+        default_value_t,
+        requires = "kubernetes",
+        value_name = "MODE"
+    )]
+    kube_proxy: KubeProxy,
+    /// Enforce NetworkPolicies, with the controller of kube-router
+    #[arg(long, requires = "kubernetes")]
+    network_policies: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -218,6 +239,11 @@ fn up(args: &Args, wanted: &Wanted) -> anyhow::Result<()> {
     if wanted.kubernetes {
         command.arg("--kubernetes");
         command.args(["--ip-families", wanted.ip_families.name()]);
+        command.args(["--pod-network", wanted.pod_network.name()]);
+        command.args(["--kube-proxy", wanted.kube_proxy.name()]);
+    }
+    if wanted.network_policies {
+        command.arg("--network-policies");
     }
     let Parts {
         control_plane,

@@ -1,0 +1,120 @@
+//! Checks from one client that addresses lead to the lab's web server, over TCP and UDP.
+//!
+//! `naru-lab reach` runs the checks, so that the client can be a process in a pod or in a node's cgroup.
+
+use std::{
+    collections::BTreeSet,
+    io::{self, Read, Write},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket},
+    time::Duration,
+};
+
+use serde::{Deserialize, Serialize};
+
+use crate::client::http_get;
+
+/// The number of connections and of small datagrams: two rounds through three backends.
+const ROUNDS: usize = 6;
+/// The size of the body that is sent and echoed.
+const BULK_BYTES: usize = 1 << 20;
+/// One datagram fits the LAN but not a tunnel, and one is fragmented everywhere.
+const LARGE_DATAGRAMS: [usize; 2] = [1460, 4000];
+/// A large datagram may be lost once in each direction while the senders learn the path MTU.
+const LARGE_ATTEMPTS: usize = 3;
+
+/// The result of checking one address.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Reach {
+    /// The pods that answered.
+    pub pods: BTreeSet<String>,
+    /// The client's addresses as the pods saw them.
+    pub sources: BTreeSet<IpAddr>,
+    /// The first error of each kind of check.
+    pub errors: Vec<String>,
+}
+
+impl Reach {
+    /// Opens connections and sends datagrams. With `large`, also transfers 1 MiB in each direction and
+    /// sends datagrams that need fragmentation.
+    pub fn check(address: SocketAddr, large: bool, timeout: Duration) -> Self {
+        let mut reach = Self::default();
+        let tcp = (0..ROUNDS).try_for_each(|_| reach.request(address, timeout));
+        reach.record("TCP", tcp);
+        let udp = (0..ROUNDS).try_for_each(|_| {
+            reach.pods.insert(exchange(address, 1, 1, timeout)?);
+            Ok(())
+        });
+        reach.record("UDP", udp);
+        if large && reach.errors.is_empty() {
+            reach.record("1 MiB over TCP", echo_bulk(address, timeout));
+            for size in LARGE_DATAGRAMS {
+                let echoed = exchange(address, size, LARGE_ATTEMPTS, timeout / 2);
+                reach.record(&format!("UDP of {size} bytes"), echoed.map(drop));
+            }
+        }
+        reach
+    }
+
+    fn record(&mut self, check: &str, result: io::Result<()>) {
+        self.errors
+            .extend(result.err().map(|error| format!("{check}: {error}")));
+    }
+
+    fn request(&mut self, address: SocketAddr, timeout: Duration) -> io::Result<()> {
+        let answer =
+            http_get(&format!("http://{address}/ip"), timeout).map_err(io::Error::other)?;
+        let source: SocketAddr = answer.body.parse().map_err(io::Error::other)?;
+        self.pods.insert(answer.pod);
+        self.sources.insert(source.ip());
+        Ok(())
+    }
+}
+
+fn payload(size: usize) -> Vec<u8> {
+    (0..=250).cycle().take(size).collect()
+}
+
+fn echo_bulk(address: SocketAddr, timeout: Duration) -> io::Result<()> {
+    let mut stream = TcpStream::connect_timeout(&address, timeout)?;
+    stream.set_read_timeout(Some(timeout))?;
+    stream.set_write_timeout(Some(timeout))?;
+    let head = format!("POST /echo HTTP/1.0\r\ncontent-length: {BULK_BYTES}\r\n\r\n");
+    let body = payload(BULK_BYTES);
+    stream.write_all(&[head.as_bytes(), &body].concat())?;
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response)?;
+    match response.ends_with(&body) {
+        true => Ok(()),
+        false => Err(io::Error::other("the echo differs")),
+    }
+}
+
+/// Sends a datagram from a new socket until it is answered, and returns the pod's name.
+fn exchange(
+    address: SocketAddr,
+    size: usize,
+    attempts: usize,
+    timeout: Duration,
+) -> io::Result<String> {
+    let any: IpAddr = match address {
+        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    let socket = UdpSocket::bind((any, 0))?;
+    socket.set_read_timeout(Some(timeout))?;
+    // A connected socket accepts only replies from the address that it sent to.
+    socket.connect(address)?;
+    let (sent, mut reply) = (payload(size), vec![0; 1 << 16]);
+    let mut attempt = || socket.send(&sent).and_then(|_| socket.recv(&mut reply));
+    let mut received = attempt();
+    for _ in 1..attempts {
+        received = received.or_else(|_| attempt());
+    }
+    let mut parts = reply[..received?].splitn(2, |byte| *byte == b'\n');
+    let pod = String::from_utf8_lossy(parts.next().unwrap_or_default()).into_owned();
+    // The server echoes only large datagrams.
+    match LARGE_DATAGRAMS.contains(&size) && parts.next() != Some(&sent) {
+        true => Err(io::Error::other("the echo differs")),
+        false => Ok(pod),
+    }
+}
