@@ -39,6 +39,7 @@ mod request;
 mod route;
 mod socket;
 mod stage;
+mod steer;
 mod table;
 mod tc;
 mod trace;

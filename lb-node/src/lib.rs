@@ -10,4 +10,6 @@ pub mod datapath;
 pub mod desired;
 pub mod dhcp;
 pub mod net;
+pub mod state_file;
+pub mod tcp_table;
 pub mod trip;

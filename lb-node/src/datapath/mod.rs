@@ -7,6 +7,7 @@
 mod apply;
 mod attach;
 mod btf;
+mod cgroup;
 mod claims;
 mod clients;
 mod clsact;
@@ -25,6 +26,7 @@ mod preflight;
 mod read;
 mod records;
 mod socket;
+mod steer;
 mod stranded;
 mod sweep;
 mod tc;
@@ -44,6 +46,7 @@ use nix::fcntl::{Flock, FlockArg};
 
 pub use self::{
     attach::{AttachMode, Attachment},
+    cgroup::{ConnectPrograms, find_cgroup2},
     claims::Lease,
     difference::Applied,
     explain::{Explanation, Probe, TestFrame},
@@ -54,6 +57,7 @@ pub use self::{
     preflight::preflight,
     read::FlowEntry,
     records::{Record, Records},
+    steer::Steering,
     stranded::Stranded,
     sweep::{Sweeper, Swept},
     tc::{TcKind, TcMode},
@@ -193,6 +197,14 @@ pub enum DatapathError {
         path: PathBuf,
         program: &'static str,
         reason: String,
+    },
+    #[error(
+        "another naru agent already serves {frontend} for the processes in the cgroup {path}; give \
+         each node a cgroup of its own with --cgroup, or stop that agent and run `naru detach` for it"
+    )]
+    SharedCgroup {
+        path: PathBuf,
+        frontend: std::net::SocketAddr,
     },
     #[error("the dry run failed: {reason}")]
     TestRun { reason: String },

@@ -3,17 +3,22 @@
 
 use std::{
     fs::{self, File},
+    net::SocketAddr,
     path::{Path, PathBuf},
+    thread::sleep,
+    time::Duration,
 };
 
 use aya::programs::{
     CgroupAttachMode, CgroupSkb, CgroupSkbAttachType, CgroupSockAddr, ProgramError,
     links::{FdLink, LinkError},
 };
+use nix::fcntl::{Flock, FlockArg};
 
 use super::{
-    Datapath, DatapathError, Result, causes,
+    Datapath, DatapathError, Result, causes, cgroup,
     load::{LINKS, program, refused},
+    pins::pinned,
     unpin,
 };
 
@@ -25,9 +30,12 @@ const PROGRAMS: [&str; 8] = [
     "naru_recvmsg6",
     "naru_sendmsg4",
     "naru_sendmsg6",
-    "naru_connect4",
+    CONNECT4,
     "naru_connect6",
 ];
+
+/// The program by which another agent is recognized.
+const CONNECT4: &str = "naru_connect4";
 
 /// What keeps those out that source ranges do not name.
 const GUARD: &str = "naru_guard";
@@ -44,6 +52,8 @@ impl Datapath {
             return all.try_for_each(|name| unpin::link(&self.socket_pin(name)));
         };
         let cgroup = File::open(path).map_err(DatapathError::file(path))?;
+        let _lock = lock_cgroup(path);
+        self.check_other_agents(path, &cgroup)?;
         for name in PROGRAMS {
             let socket: &mut CgroupSockAddr = program(&mut self.ebpf, name)?;
             if socket.fd().is_err() {
@@ -56,6 +66,40 @@ impl Datapath {
         }
         self.cgroup = Some(path.to_owned());
         self.guard_sockets(true)
+    }
+
+    /// Refuses a cgroup on which another agent translates one of this agent's frontends: the
+    /// program that was attached first would decide for both. Agents with different frontends can
+    /// share a cgroup, and an agent that is attached already stays.
+    fn check_other_agents(&self, path: &Path, cgroup: &File) -> Result<()> {
+        let mut ids = unpin::query_connect4(cgroup, false).map_err(DatapathError::file(path))?;
+        let attached = ids.len();
+        for name in [CONNECT4, &format!("{CONNECT4}-new")] {
+            let link = pinned(&self.socket_pin(name)).ok().flatten();
+            let own = link.and_then(|link| FdLink::from(link).info().ok());
+            ids.retain(|id| own.as_ref().is_none_or(|own| own.program_id() != *id));
+        }
+        for other in cgroup::describe(&ids) {
+            if other.name_as_str() != Some(CONNECT4) {
+                continue;
+            }
+            let mut frontends = cgroup::translated_frontends(&other).into_iter();
+            let shared = frontends.find(|frontend| self.maps.internal.live.contains_key(frontend));
+            match shared {
+                Some(frontend) if ids.len() == attached => {
+                    return Err(DatapathError::SharedCgroup {
+                        path: path.to_owned(),
+                        frontend: SocketAddr::new(frontend.addr.to_ip(), frontend.port.get()),
+                    });
+                }
+                _ => tracing::warn!(
+                    "another naru agent also serves the cgroup {}, and only one of them translates \
+                     an address that both serve; give each node a cgroup of its own with --cgroup",
+                    path.display()
+                ),
+            }
+        }
+        Ok(())
     }
 
     /// Pins a link in the place of the one of an earlier agent.
@@ -110,4 +154,16 @@ impl Datapath {
     fn socket_pin(&self, name: &str) -> PathBuf {
         self.options.pin_dir.join(LINKS).join(name)
     }
+}
+
+/// Serializes agents that attach to one cgroup at the same time. Any user can hold this lock, so
+/// the agent goes on without it after five seconds.
+fn lock_cgroup(path: &Path) -> Option<Flock<File>> {
+    for _ in 0..100 {
+        match Flock::lock(File::open(path).ok()?, FlockArg::LockExclusiveNonblock) {
+            Ok(lock) => return Some(lock),
+            Err(_) => sleep(Duration::from_millis(50)),
+        }
+    }
+    None
 }

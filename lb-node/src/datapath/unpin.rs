@@ -2,7 +2,8 @@
 //!
 //! The kernel detaches a link some time after its last pin was removed: until then
 //! packets still meet the program, and its place is taken for another. aya has no call
-//! for detaching a link by force (kernel 5.9), so it is made here.
+//! for detaching a link by force (kernel 5.9), so it is made here. Neither has it one that lists a
+//! cgroup's socket programs.
 #![allow(unsafe_code, reason = "system calls")]
 
 use std::{
@@ -23,6 +24,24 @@ use super::{DatapathError, Result, clsact};
 const OBJ_GET: libc::c_int = 7;
 /// `BPF_LINK_DETACH`
 const LINK_DETACH: libc::c_int = 34;
+
+/// `BPF_PROG_QUERY`
+const PROG_QUERY: libc::c_int = 16;
+/// `BPF_CGROUP_INET4_CONNECT`
+const INET4_CONNECT: u32 = 10;
+
+/// The part of `union bpf_attr` for [`PROG_QUERY`]. Newer kernels write fields behind `prog_cnt`.
+#[repr(C)]
+#[derive(Default)]
+struct Query {
+    target_fd: u32,
+    attach_type: u32,
+    query_flags: u32,
+    attach_flags: u32,
+    prog_ids: u64,
+    prog_cnt: u32,
+    rest: [u32; 9],
+}
 
 /// The fields of `union bpf_attr` that [`OBJ_GET`] reads.
 #[repr(C)]
@@ -53,6 +72,34 @@ pub(super) fn detach(pin: &Path) -> Result<()> {
     // SAFETY: the attribute is the descriptor alone.
     unsafe { bpf(LINK_DETACH, &fd) }.map_err(DatapathError::file(pin))?;
     Ok(())
+}
+
+/// Returns the ids of the `connect4` programs on a cgroup; with `inherited`, also of its ancestors.
+pub(super) fn query_connect4(cgroup: &fs::File, inherited: bool) -> io::Result<Vec<u32>> {
+    let mut ids = vec![0_u32; 256];
+    let mut query = Query {
+        target_fd: cgroup.as_raw_fd() as u32,
+        attach_type: INET4_CONNECT,
+        // BPF_F_QUERY_EFFECTIVE
+        query_flags: inherited.into(),
+        prog_ids: ids.as_mut_ptr() as u64,
+        prog_cnt: ids.len() as u32,
+        ..Query::default()
+    };
+    // SAFETY: the kernel writes into `query`, and at most `prog_cnt` ids into `ids`.
+    let result = unsafe {
+        libc::syscall(
+            libc::SYS_bpf,
+            PROG_QUERY,
+            &raw mut query,
+            size_of::<Query>(),
+        )
+    };
+    if result < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    ids.truncate(query.prog_cnt as usize);
+    Ok(ids)
 }
 
 fn open(pin: &Path) -> io::Result<OwnedFd> {

@@ -26,7 +26,7 @@ use tokio::{sync::Notify, time::sleep};
 
 use super::{
     kept::Kept,
-    table::{NOT_FOUND, Named, Table},
+    table::{NOT_FOUND, Named, Table, is_one_of},
 };
 use crate::{
     Origin,
@@ -40,9 +40,12 @@ pub(super) type Change = Box<dyn FnOnce(&mut Kept) -> bool + Send>;
 
 /// The longest pause before what has failed is tried again.
 const LONGEST: Duration = Duration::from_secs(30);
+/// The longest pause while the pools' CRD is missing. The controller installs it after the agents
+/// have started.
+const AWAITING_CRD: Duration = Duration::from_secs(2);
 /// After so many seconds a watch ends and is begun anew where it was: sooner than the client takes
 /// the silence of an API server for its end.
-const WATCH: u32 = 25;
+pub(super) const WATCH: u32 = 25;
 /// What another proxy serves is not ours, as kube-proxy has it.
 const OURS: &str = "!service.kubernetes.io/service-proxy-name";
 /// Slices of headless Services lead nowhere.
@@ -160,9 +163,13 @@ where
                             back.notify_waiters();
                         }
                     }
-                    Err(_) => {
+                    Err(error) => {
                         failed = true;
-                        let pause = sleep(backoff.next().unwrap_or(LONGEST));
+                        let mut pause = backoff.next().unwrap_or(LONGEST);
+                        if T::kind_name() == "IPAddressPool" && is_one_of(error, &[NOT_FOUND]) {
+                            pause = pause.min(AWAITING_CRD);
+                        }
+                        let pause = sleep(pause);
                         let pause = async move {
                             tokio::select! {
                                 () = pause => {}

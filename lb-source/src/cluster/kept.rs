@@ -104,6 +104,13 @@ impl Kept {
         kept
     }
 
+    /// Changes whether cluster IPs and node ports are left to kube-proxy. The caller has to discard
+    /// its [`Known`], which was translated on the former terms.
+    pub(super) fn set_beside_kube_proxy(&mut self, beside: bool) {
+        self.terms.beside_kube_proxy = beside;
+        self.judged = None;
+    }
+
     /// Makes these its objects, which come from files. Of two of one name that one counts which did
     /// before; what is to be said of the other is given back.
     pub(crate) fn read(&mut self, objects: &Objects) -> Vec<Note> {

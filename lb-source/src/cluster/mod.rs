@@ -9,11 +9,12 @@
 
 mod bare;
 mod causes;
+mod failover;
 mod follow;
 pub(crate) mod kept;
 mod table;
 
-use std::{iter, path::PathBuf, sync::Arc, time::Duration};
+use std::{future::pending, iter, path::PathBuf, pin::pin, sync::Arc, time::Duration};
 
 use futures_util::StreamExt;
 use k8s_openapi::api::core::v1::{ObjectReference, Service};
@@ -22,7 +23,7 @@ use kube::{
     config::{KubeConfigOptions, Kubeconfig},
 };
 use tokio::{
-    sync::mpsc,
+    sync::{mpsc, watch},
     time::{Instant, sleep, sleep_until, timeout_at},
 };
 
@@ -48,14 +49,17 @@ const CONNECT: Duration = Duration::from_secs(5);
 const SILENCE: Duration = Duration::from_secs(30);
 
 /// How to reach a cluster.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default)]
 pub struct Cluster {
     /// As `kubectl` is told; none: `KUBECONFIG`, `~/.kube/config`, or what a pod finds.
     pub kubeconfig: Option<PathBuf>,
     /// See [`Terms::class`].
     pub class: Option<String>,
-    /// See [`Terms::beside_kube_proxy`].
-    pub beside_kube_proxy: bool,
+    /// The current value of [`Terms::beside_kube_proxy`]; none: always false.
+    pub beside_kube_proxy: Option<watch::Receiver<bool>>,
+    /// The directory that stores the API servers' own addresses; none: only the configured address
+    /// is used.
+    pub state_dir: Option<PathBuf>,
 }
 
 /// What there is in a cluster, and what that comes to.
@@ -98,6 +102,18 @@ impl Cluster {
     /// # Errors
     /// Where nothing says how to reach it, or that cannot be read.
     pub async fn client(&self) -> Result<Client, Rejected> {
+        self.build_client(Some(SILENCE)).await
+    }
+
+    /// Builds a client without a read timeout, for watches that are silent for minutes.
+    ///
+    /// # Errors
+    /// As [`Self::client`].
+    pub async fn client_for_idle_watches(&self) -> Result<Client, Rejected> {
+        self.build_client(None).await
+    }
+
+    async fn build_client(&self, read_timeout: Option<Duration>) -> Result<Client, Rejected> {
         let mut config = match &self.kubeconfig {
             Some(file) => {
                 let read = Kubeconfig::read_from(file);
@@ -113,10 +129,11 @@ impl Cluster {
                 .map_err(|error| refused(error.to_string()))?,
         };
         config.connect_timeout = Some(CONNECT);
-        config.read_timeout = Some(SILENCE);
+        config.read_timeout = read_timeout;
         // What fails is told at once, and tried again by whoever follows.
         config.default_retry = false;
-        Client::try_from(config).map_err(|error| refused(error.to_string()))
+        failover::client(config, self.state_dir.as_deref())
+            .map_err(|error| refused(error.to_string()))
     }
 
     /// Reads it once. Blocks until it has answered.
@@ -159,16 +176,23 @@ impl Cluster {
         sender: mpsc::Sender<News<T>>,
         view: impl Fn(Outcome, Option<&Kept>, Arc<Plan>) -> T,
     ) {
+        let mut beside = self.beside_kube_proxy.clone();
         let terms = Terms {
             class: self.class.clone(),
             pooled: true,
-            beside_kube_proxy: self.beside_kube_proxy,
+            beside_kube_proxy: beside.as_mut().is_some_and(|now| *now.borrow_and_update()),
         };
         let refused = |rejected| view(Err(rejected), None, Arc::default());
         let Some(client) = self.reach(&sender, refused).await else {
             return;
         };
         let mut changes = follow::all(&client);
+        let mut store_addresses = pin!(async {
+            match &self.state_dir {
+                Some(dir) => failover::store_addresses(client.clone(), dir).await,
+                None => pending().await,
+            }
+        });
         let mut kept = Kept::new(terms);
         let mut known = kubernetes::Known::default();
         let mut last: Option<T> = None;
@@ -193,6 +217,13 @@ impl Cluster {
                 tokio::select! {
                     () = sender.closed() => return,
                     () = sleep_until(deadline), if last.is_none() && Instant::now() < deadline => {
+                        break;
+                    }
+                    () = &mut store_addresses => return,
+                    beside = next_value(&mut beside) => {
+                        kept.set_beside_kube_proxy(beside);
+                        known = kubernetes::Known::default();
+                        since = Instant::now();
                         break;
                     }
                     change = changes.next() => {
@@ -231,6 +262,16 @@ impl Cluster {
             }
         }
     }
+}
+
+/// Waits for a new value. Waits forever if there is no channel, or its sender is gone.
+async fn next_value(channel: &mut Option<watch::Receiver<bool>>) -> bool {
+    if let Some(receiver) = channel
+        && receiver.changed().await.is_ok()
+    {
+        return *receiver.borrow_and_update();
+    }
+    pending().await
 }
 
 /// Takes what else comes in a burst whose first change has just come: an endpoint that moves from

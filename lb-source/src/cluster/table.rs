@@ -270,7 +270,7 @@ pub(super) fn label<T: Object>(key: &Key) -> String {
     format!("{} {key}", T::kind_name())
 }
 
-fn is_one_of(error: &watcher::Error, absent: &[u16]) -> bool {
+pub(super) fn is_one_of(error: &watcher::Error, absent: &[u16]) -> bool {
     let listing = match error {
         watcher::Error::InitialListFailed(error) => error,
         watcher::Error::WatchStartFailed(error) => error,

@@ -22,6 +22,14 @@ type Columns = &'static [(&'static str, &'static str, &'static str)];
 /// # Errors
 /// Where a schema cannot be written, which no input brings about.
 pub fn yaml() -> io::Result<String> {
+    serde_saphyr::to_string_multiple(&definitions()?).map_err(io::Error::other)
+}
+
+/// Returns all definitions, that of the pools first.
+///
+/// # Errors
+/// As [`yaml`].
+pub fn definitions() -> io::Result<[CustomResourceDefinition; 8]> {
     let pools = definition::<IpAddressPoolSpec, IpAddressPoolStatus>(&[
         ("Auto Assign", "boolean", ".spec.autoAssign"),
         ("Avoid Buggy IPs", "boolean", ".spec.avoidBuggyIPs"),
@@ -56,7 +64,7 @@ pub fn yaml() -> io::Result<String> {
         ("Receive Interval", "integer", ".spec.receiveInterval"),
         ("Detect Multiplier", "integer", ".spec.detectMultiplier"),
     ])?;
-    let all = [
+    Ok([
         pools,
         advertisements,
         announced,
@@ -65,8 +73,7 @@ pub fn yaml() -> io::Result<String> {
         routes,
         communities,
         profiles,
-    ];
-    serde_saphyr::to_string_multiple(&all).map_err(io::Error::other)
+    ])
 }
 
 /// Of a kind that nobody writes back to.

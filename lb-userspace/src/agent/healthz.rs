@@ -3,21 +3,30 @@
 //!
 //! Answers as kube-proxy does (kubernetes `pkg/proxy/healthcheck/proxy_health.go`).
 
-use std::time::{Duration, Instant};
+use std::{
+    net::SocketAddr,
+    time::{Duration, Instant},
+};
 
 use hyper::{Response, StatusCode};
 use k8s_openapi::jiff::Timestamp;
 use serde_json::json;
-use tokio::{net::TcpListener, sync::watch};
+use tokio::{net::TcpListener, sync::watch, task::JoinSet};
 
-use crate::http;
+use super::health_ports::HealthPorts;
+use crate::{http, kube_proxy::Handle};
 
 /// After so long without a sign of life the agent hangs.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// The port, if it is served.
-#[derive(Default)]
-pub(super) struct Healthz(Option<watch::Sender<Sign>>);
+/// Serves the port: always at `--healthz`, or in turns with kube-proxy.
+pub(super) struct Healthz {
+    sign: watch::Sender<Sign>,
+    ports: HealthPorts,
+    kube_proxy: Option<Handle>,
+    /// The servers that run only while Naru replaces kube-proxy.
+    shared: Option<JoinSet<()>>,
+}
 
 /// What is known of the agent and its node.
 #[derive(Clone, Copy, Debug)]
@@ -28,24 +37,56 @@ struct Sign {
 }
 
 impl Healthz {
-    /// Answers there.
-    pub(super) fn serve(&mut self, listener: TcpListener) {
+    pub(super) fn new(ports: HealthPorts, kube_proxy: Option<Handle>) -> Self {
         let at = Instant::now();
-        let (said, hears) = watch::channel(Sign { at, leaving: false });
-        tokio::spawn(http::serve(listener, "--healthz", move |request| {
-            let sign = *hears.borrow();
-            let answer = answer(request.uri().path(), sign);
-            async { answer }
-        }));
-        self.0 = Some(said);
+        Self {
+            sign: watch::Sender::new(Sign { at, leaving: false }),
+            ports,
+            kube_proxy,
+            shared: None,
+        }
     }
 
-    /// Gives a sign of life.
-    pub(super) fn tell(&self, leaving: bool) {
-        if let Some(said) = &self.0 {
-            let at = Instant::now();
-            said.send_replace(Sign { at, leaving });
+    /// Answers on a listener for as long as the agent runs.
+    pub(super) fn serve(&mut self, listener: TcpListener) {
+        tokio::spawn(self.build_server(listener));
+    }
+
+    /// Gives a sign of life, and takes over or returns kube-proxy's port.
+    pub(super) fn tell(&mut self, leaving: bool) {
+        let at = Instant::now();
+        self.sign.send_replace(Sign { at, leaving });
+        let handle = self.kube_proxy.as_ref();
+        match handle.filter(|handle| handle.status.borrow().is_naru()) {
+            None => self.shared = None,
+            Some(_) if self.shared.is_some() => {}
+            Some(handle) => self.shared = Some(self.start_servers(&handle.healthz)),
         }
+    }
+
+    fn start_servers(&self, addresses: &[SocketAddr]) -> JoinSet<()> {
+        let mut servers = JoinSet::new();
+        for &address in addresses {
+            match self.ports.listen(address) {
+                Ok(listener) => drop(servers.spawn(self.build_server(listener))),
+                // The host has no IPv6.
+                Err(error) if address.is_ipv6() && !servers.is_empty() => {
+                    tracing::debug!("/healthz is not served at {address}: {error}");
+                }
+                Err(error) => tracing::error!(
+                    "/healthz is not served at {address}: {error}; give --healthz another address"
+                ),
+            }
+        }
+        servers
+    }
+
+    fn build_server(&self, listener: TcpListener) -> impl Future<Output = ()> + use<> {
+        let sign = self.sign.subscribe();
+        http::serve(listener, "--healthz", move |request| {
+            let answer = answer(request.uri().path(), *sign.borrow());
+            async { answer }
+        })
     }
 }
 

@@ -10,6 +10,7 @@ mod claim;
 mod cluster;
 mod drain;
 mod health;
+mod health_ports;
 mod healthz;
 mod hook;
 mod in_force;
@@ -83,6 +84,8 @@ pub struct Options {
     pub attach: AttachMode,
     /// The cgroup whose processes are served at their sockets, if any are.
     pub cgroup: Option<PathBuf>,
+    /// Who serves cluster IPs and node ports; none: the source is not a cluster.
+    pub kube_proxy: Option<crate::kube_proxy::Handle>,
     /// This node's name, compared with the endpoints' `nodeName`.
     pub node: String,
     /// What outlives a reboot is here.

@@ -7,13 +7,14 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, SocketAddr, TcpListener},
+    net::{IpAddr, SocketAddr},
 };
 
 use hyper::{Response, StatusCode};
 use serde_json::json;
 use tokio::{sync::watch, task::AbortHandle};
 
+use super::health_ports::HealthPorts;
 use crate::{
     compile,
     desired::{Condition, Desired, ServiceName, Surroundings},
@@ -24,8 +25,10 @@ use crate::{
 const WEIGHT: &str = "x-load-balancing-endpoint-weight";
 
 /// Those that are served, each on every address that node ports are served on.
-#[derive(Default)]
-pub(super) struct Probes(BTreeMap<SocketAddr, Probe>);
+pub(super) struct Probes {
+    ports: HealthPorts,
+    served: BTreeMap<SocketAddr, Probe>,
+}
 
 /// One that is served for as long as this is there.
 struct Probe {
@@ -43,13 +46,18 @@ struct Health {
 }
 
 impl Probes {
+    pub(super) fn new(ports: HealthPorts) -> Self {
+        let served = BTreeMap::new();
+        Self { ports, served }
+    }
+
     /// Serves what these ask for, and nothing else. Gives what failed.
     pub(super) fn serve(&mut self, desired: &Desired, surroundings: &Surroundings) -> Vec<String> {
         let wanted = wanted(desired, surroundings);
-        self.0.retain(|at, _| wanted.contains_key(at));
+        self.served.retain(|at, _| wanted.contains_key(at));
         let mut failures = Vec::new();
         for (at, health) in wanted {
-            if let Some(probe) = self.0.get(&at) {
+            if let Some(probe) = self.served.get(&at) {
                 probe.said.send_if_modified(|said| {
                     let differs = *said != health;
                     *said = health;
@@ -58,9 +66,9 @@ impl Probes {
                 continue;
             }
             let service = format!("{}/{}", health.namespace, health.name);
-            match Probe::begin(at, health) {
+            match Probe::begin(&self.ports, at, health) {
                 Ok(probe) => {
-                    self.0.insert(at, probe);
+                    self.served.insert(at, probe);
                 }
                 Err(error) => failures.push(format!(
                     "Service {service}: its health check at {at} is not served: {error}; check \
@@ -73,10 +81,8 @@ impl Probes {
 }
 
 impl Probe {
-    fn begin(at: SocketAddr, health: Health) -> std::io::Result<Self> {
-        let listener = TcpListener::bind(at)?;
-        listener.set_nonblocking(true)?;
-        let listener = tokio::net::TcpListener::from_std(listener)?;
+    fn begin(ports: &HealthPorts, at: SocketAddr, health: Health) -> std::io::Result<Self> {
+        let listener = ports.listen(at)?;
         let (said, hears) = watch::channel(health);
         let answer = move |_| {
             let answer = hears.borrow().answer();

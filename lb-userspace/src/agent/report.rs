@@ -64,6 +64,8 @@ impl State {
                 .collect(),
             missing_interfaces: self.links.missing.clone(),
             cgroup: self.options.cgroup.clone(),
+            service_proxy: (self.options.kube_proxy.as_ref())
+                .map(|handle| handle.status.borrow().clone()),
             source,
             services: self.in_force.image.service_count(),
             backends: self.in_force.image.backends.len(),

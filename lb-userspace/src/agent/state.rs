@@ -6,10 +6,10 @@ use std::{collections::BTreeSet, net::IpAddr};
 use lb_common::AddressUse;
 
 use super::{
-    Options, acd::Acd, addresses::Addresses, cluster::Cluster, health::Health, healthz::Healthz,
-    hook::Hook, in_force::InForce, leases::Leases, links::Links, memory::Memory,
-    ownership::Ownership, peers::Peers, pods::Pods, probes::Probes, routers::Routers,
-    survey::Survey, trips::Trips, wanted::Wanted, warnings::Warnings,
+    Options, acd::Acd, addresses::Addresses, cluster::Cluster, health::Health,
+    health_ports::HealthPorts, healthz::Healthz, hook::Hook, in_force::InForce, leases::Leases,
+    links::Links, memory::Memory, ownership::Ownership, peers::Peers, pods::Pods, probes::Probes,
+    routers::Routers, survey::Survey, trips::Trips, wanted::Wanted, warnings::Warnings,
 };
 use crate::{
     announce::Announcer,
@@ -84,7 +84,7 @@ impl State {
     /// Of an agent that has done nothing yet.
     pub(super) fn new(
         options: Options,
-        datapath: Datapath,
+        mut datapath: Datapath,
         lease: Lease,
         network: Network,
         announcer: Announcer,
@@ -101,6 +101,7 @@ impl State {
             let left = datapath.claims().into_keys().collect();
             Hook::start(program, options.node.clone(), left)
         });
+        let health_ports = HealthPorts::new(options.kube_proxy.as_ref(), &mut datapath);
         Self {
             wanted: Wanted::new(&options.source),
             addresses: Addresses::default(),
@@ -123,8 +124,8 @@ impl State {
             datapath,
             lease,
             announcer,
-            probes: Probes::default(),
-            healthz: Healthz::default(),
+            probes: Probes::new(health_ports.clone()),
+            healthz: Healthz::new(health_ports, options.kube_proxy.clone()),
             cluster_status,
             hook,
             options,

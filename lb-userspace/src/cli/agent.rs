@@ -13,9 +13,9 @@ use anyhow::Context;
 use ipnet::IpNet;
 use lb_common::{Algorithm, config};
 
-use super::dirs::Dirs;
+use super::{dirs::Dirs, in_cluster};
 use crate::{
-    agent::{self, Gossip, Interfaces, Options},
+    agent::{Gossip, Interfaces, Options},
     datapath::{
         self, AttachMode, DEFAULT_DRAIN_WINDOW, DatapathError, GoneFlows, LocalPath, TcMode,
     },
@@ -67,10 +67,8 @@ pub(super) struct Args {
     /// forwarded
     #[arg(long, value_name = "CLASS", requires = "kubernetes")]
     load_balancer_class: Option<String>,
-    /// Also serve node ports and, with --cgroup, cluster IPs; false if kube-proxy keeps running
-    #[arg(long, value_name = "BOOL", default_value_t = true, action = clap::ArgAction::Set,
-          requires = "kubernetes")]
-    replace_kube_proxy: bool,
+    #[command(flatten)]
+    in_cluster: in_cluster::Args,
     /// Serve this virtual IP and port; repeatable
     #[arg(
         long,
@@ -104,7 +102,7 @@ pub(super) struct Args {
     #[arg(long, value_name = "WAY", default_value = "auto")]
     local_path: LocalPath,
     /// Also serve connections of local processes and pods in this cgroup (version 2), at their
-    /// sockets: /sys/fs/cgroup for all processes
+    /// sockets: /sys/fs/cgroup for all processes, also on a host with hybrid cgroups
     #[arg(long, value_name = "DIR")]
     cgroup: Option<PathBuf>,
     /// This node's name in Kubernetes [default: the host's name]
@@ -119,7 +117,8 @@ pub(super) struct Args {
     #[arg(long, value_name = "IP:PORT")]
     metrics: Option<SocketAddr>,
     /// Answer /healthz and /livez there, as kube-proxy does at 0.0.0.0:10256, for load balancers in
-    /// front of the nodes
+    /// front of the nodes [default with --replace-kube-proxy=auto: port 10256, while Naru replaces
+    /// kube-proxy]
     #[arg(long, value_name = "IP:PORT")]
     healthz: Option<SocketAddr>,
     /// Run this program on events, as FILE EVENT SUBJECT: address-gained and address-lost when this
@@ -221,13 +220,14 @@ pub(super) fn run(args: Args, dirs: Dirs, object: &[u8]) -> anyhow::Result<ExitC
     } else {
         super::DEFAULT_LOG
     });
+    let in_cluster = args.in_cluster.clone();
     let options = args.options(dirs)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
         .build()
         .context("starting the runtime")?;
-    let ended = runtime.block_on(agent::run(options, object));
+    let ended = runtime.block_on(in_cluster::run(in_cluster, options, object));
     // What still waits for an answer from the network has nobody to tell it.
     runtime.shutdown_background();
     ended.map(|()| ExitCode::SUCCESS)
@@ -241,7 +241,8 @@ impl Args {
             (None, None) if self.kubernetes => Source::Cluster(Cluster {
                 kubeconfig: self.kubeconfig,
                 class: self.load_balancer_class,
-                beside_kube_proxy: !self.replace_kube_proxy,
+                beside_kube_proxy: None,
+                state_dir: Some(dirs.state_dir().to_owned()),
             }),
             (None, None) if !self.vip.is_empty() => Source::Flags(Flags {
                 vips: self.vip,
@@ -262,7 +263,8 @@ impl Args {
             source,
             interfaces: self.interface,
             attach: self.attach,
-            cgroup: self.cgroup,
+            cgroup: self.cgroup.as_deref().map(datapath::find_cgroup2),
+            kube_proxy: None,
             node,
             state_dir: dirs.state_dir().to_owned(),
             run_dir: dirs.run_dir().to_owned(),

@@ -6,6 +6,7 @@ use anyhow::Context;
 
 use crate::{
     controller::{self, Options},
+    install::crds,
     source::cluster::Cluster,
 };
 
@@ -39,6 +40,10 @@ pub(super) struct Args {
     /// id]
     #[arg(long, value_name = "NAME")]
     identity: Option<String>,
+    /// Create the CustomResourceDefinitions that are missing, and update Naru's own. Those of
+    /// MetalLB or Helm are left alone
+    #[arg(long)]
+    install_crds: bool,
 }
 
 pub(super) fn run(args: Args) -> anyhow::Result<ExitCode> {
@@ -58,7 +63,8 @@ pub(super) fn run(args: Args) -> anyhow::Result<ExitCode> {
             kubeconfig: args.kubeconfig,
             class: args.load_balancer_class,
             // Their frontends are taken, whoever serves them.
-            beside_kube_proxy: false,
+            beside_kube_proxy: None,
+            state_dir: None,
         },
         namespace: args.lease_namespace,
         metrics: args.metrics,
@@ -68,6 +74,12 @@ pub(super) fn run(args: Args) -> anyhow::Result<ExitCode> {
         .enable_all()
         .build()
         .context("starting the runtime")?
-        .block_on(controller::run(options))?;
+        .block_on(async {
+            let cluster = options.cluster.clone();
+            tokio::select! {
+                Err(error) = crds::install(cluster), if args.install_crds => Err(error),
+                ended = controller::run(options) => ended,
+            }
+        })?;
     Ok(ExitCode::SUCCESS)
 }

@@ -6,6 +6,7 @@ mod complete;
 mod controller;
 mod dirs;
 mod elected;
+mod in_cluster;
 mod man;
 mod owner;
 mod pools;

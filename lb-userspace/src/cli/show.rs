@@ -79,6 +79,10 @@ fn print_status(status: &Status) {
     if let Some(cgroup) = &status.cgroup {
         println!("sockets: processes in {}", cgroup.display());
     }
+    if let Some(proxy) = &status.service_proxy {
+        let (holder, reason) = (&proxy.served_by, &proxy.reason);
+        println!("cluster IPs and node ports: served by {holder} ({reason})");
+    }
     if !status.drained.is_empty() {
         println!("drained by hand: {}", status.drained.join(", "));
     }

@@ -131,6 +131,9 @@ pub struct Status {
     /// The cgroup whose processes are served at their sockets, if any are.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cgroup: Option<PathBuf>,
+    /// Who serves cluster IPs and node ports; none outside a cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub service_proxy: Option<crate::kube_proxy::ServiceProxy>,
     /// The source of services.
     pub source: SourceStatus,
     /// How many service ports are in force.

@@ -14,6 +14,7 @@
 
 mod capture;
 mod cgroup;
+mod cgroup_discovery;
 mod probe;
 mod scene;
 

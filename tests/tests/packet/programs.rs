@@ -21,6 +21,7 @@ pub(crate) fn cases() {
                 Program::SchedClassifier(it) => it.load(),
                 Program::CgroupSockAddr(it) => it.load(),
                 Program::CgroupSkb(it) => it.load(),
+                Program::SkLookup(it) => it.load(),
                 _ => panic!("{name} is of a new kind"),
             };
             loaded.expect(name);

@@ -1,0 +1,87 @@
+//! Finds the cgroup2 hierarchy, and the programs that others have attached to it.
+
+use std::{
+    fs::{self, File},
+    io,
+    path::{Path, PathBuf},
+};
+
+use aya::{
+    maps::{HashMap, Map, MapData, MapInfo},
+    programs::{ProgramInfo, loaded_programs},
+};
+use lb_common::Frontend;
+use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
+
+use super::unpin;
+
+/// Returns the cgroup2 directory that `path` stands for. On a hybrid host `/sys/fs/cgroup` is a
+/// tmpfs with cgroup2 mounted directly below it, usually at `unified`. Any other path is returned
+/// unchanged.
+pub fn find_cgroup2(path: &Path) -> PathBuf {
+    let is_cgroup2 =
+        |dir: &Path| statfs(dir).is_ok_and(|stat| stat.filesystem_type() == CGROUP2_SUPER_MAGIC);
+    if is_cgroup2(path) {
+        return path.to_owned();
+    }
+    let children = fs::read_dir(path).into_iter().flatten().flatten();
+    let mounts = children.map(|entry| entry.path());
+    let found = mounts.filter(|child| is_cgroup2(child)).min();
+    found.unwrap_or_else(|| path.to_owned())
+}
+
+/// Lists the programs that run when a process of a cgroup calls `connect` on an IPv4 socket.
+#[derive(Debug)]
+pub struct ConnectPrograms {
+    cgroup: PathBuf,
+    ids: Vec<u32>,
+    names: Vec<String>,
+}
+
+impl ConnectPrograms {
+    /// Creates the list for a cgroup2 directory.
+    pub fn new(cgroup: PathBuf) -> Self {
+        Self {
+            cgroup,
+            ids: Vec::new(),
+            names: Vec::new(),
+        }
+    }
+
+    /// Returns the programs' current names, which the kernel cuts to 15 bytes. Names are looked up
+    /// only after a change, because that walks all programs of the host.
+    pub fn names(&mut self) -> io::Result<&[String]> {
+        let ids = unpin::query_connect4(&File::open(&self.cgroup)?, true)?;
+        if ids != self.ids {
+            let programs = describe(&ids).into_iter();
+            let names = programs.filter_map(|program| program.name_as_str().map(str::to_owned));
+            self.names = names.collect();
+            self.ids = ids;
+        }
+        Ok(&self.names)
+    }
+}
+
+/// Looks programs up by id. Finds none without `CAP_SYS_ADMIN`.
+pub(super) fn describe(ids: &[u32]) -> Vec<ProgramInfo> {
+    if ids.is_empty() {
+        return Vec::new();
+    }
+    // A program that is unloaded during the walk yields an error.
+    let programs = loaded_programs().flatten();
+    programs
+        .filter(|program| ids.contains(&program.id()))
+        .collect()
+}
+
+/// Returns the frontends that a socket program of another Naru agent translates.
+pub(super) fn translated_frontends(program: &ProgramInfo) -> Vec<Frontend> {
+    let mut ids = program.map_ids().ok().flatten().into_iter().flatten();
+    let is_internal =
+        |id: &u32| MapInfo::from_id(*id).is_ok_and(|map| map.name_as_str() == Some("INTERNAL"));
+    let map = ids.find(is_internal).and_then(|id| {
+        let map = MapData::from_id(id).and_then(Map::from_map_data);
+        map.and_then(HashMap::<_, Frontend, u32>::try_from).ok()
+    });
+    map.map_or_else(Vec::new, |map| map.keys().flatten().collect())
+}

@@ -1,0 +1,89 @@
+//! The flags of `naru agent` that tie it to the objects of `deploy/`, and the steps around the
+//! agent's run that they cause.
+
+use std::{
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
+    path::Path,
+};
+
+use crate::{
+    agent::{self, Options},
+    datapath,
+    install::{ObjectName, gossip_key, removal::Removal},
+    kube_proxy::{self, HEALTHZ_PORT, Mode},
+    source::Source,
+};
+
+#[derive(Clone, Debug, clap::Args)]
+#[group(skip)]
+pub(super) struct Args {
+    /// Also serve node ports and, with --cgroup, cluster IPs: true, false, or auto, which does so
+    /// while neither kube-proxy nor another replacement runs on this node
+    #[arg(
+        long,
+        value_name = "WHEN",
+        default_value = "true",
+        hide_possible_values = true,
+        // A patch can then override the value in deploy/ by appending the flag.
+        overrides_with = "replace_kube_proxy",
+        requires = "kubernetes"
+    )]
+    replace_kube_proxy: Mode,
+    /// If the file of --gossip-key does not exist, read the key from the field `key` of this Secret.
+    /// The agent generates the key if the Secret has none
+    #[arg(long, value_name = "NAMESPACE/NAME", requires_all = ["kubernetes", "gossip_key"])]
+    gossip_secret: Option<ObjectName>,
+    /// The DaemonSet that runs this agent. If it has been deleted when the agent stops, the agent
+    /// removes Naru from the kernel, like `naru detach`
+    #[arg(long, value_name = "NAMESPACE/NAME", requires = "kubernetes")]
+    daemonset: Option<ObjectName>,
+}
+
+/// Runs the agent. For a cluster, prepares its options first and cleans up after a removal.
+pub(super) async fn run(args: Args, mut options: Options, object: &[u8]) -> anyhow::Result<()> {
+    let Source::Cluster(cluster) = &mut options.source else {
+        return agent::run(options, object).await;
+    };
+    let removal = match args.daemonset {
+        Some(name) => Some(Removal::watch(cluster, name).await?),
+        None => None,
+    };
+    if let (Some(secret), Some(gossip)) = (&args.gossip_secret, &mut options.gossip)
+        && !gossip.key.exists()
+    {
+        gossip.key = gossip_key::fetch(cluster, secret, &options.run_dir).await?;
+    }
+    let (pin_dir, run_dir) = (options.datapath.pin_dir.clone(), options.run_dir.clone());
+    let healthz = match args.replace_kube_proxy {
+        Mode::Auto => take_shared_healthz(&mut options.healthz),
+        Mode::True | Mode::False => Vec::new(),
+    };
+    let bound = options.healthz.iter().chain(&options.metrics);
+    let root_cgroup = || datapath::find_cgroup2(Path::new("/sys/fs/cgroup"));
+    let node = kube_proxy::Node {
+        name: options.node.clone(),
+        state_dir: options.state_dir.clone(),
+        cgroup: options.cgroup.clone().unwrap_or_else(root_cgroup),
+        own_ports: bound.map(SocketAddr::port).collect(),
+        attached: datapath::is_attached(&pin_dir),
+    };
+    let status = kube_proxy::start(args.replace_kube_proxy, node, cluster).await;
+    options.kube_proxy = Some(kube_proxy::Handle { status, healthz });
+    agent::run(options, object).await?;
+    match removal {
+        Some(removal) => removal.finish(&pin_dir, &run_dir).await,
+        None => Ok(()),
+    }
+}
+
+/// Returns the addresses of the health port that alternates between Naru and kube-proxy. A
+/// `--healthz` on another port stays in `flag`, and is served all the time.
+fn take_shared_healthz(flag: &mut Option<SocketAddr>) -> Vec<SocketAddr> {
+    let any_v4 = SocketAddr::from((Ipv4Addr::UNSPECIFIED, HEALTHZ_PORT));
+    let any_v6 = SocketAddr::from((Ipv6Addr::UNSPECIFIED, HEALTHZ_PORT));
+    match flag.take_if(|address| address.port() == HEALTHZ_PORT) {
+        Some(address) if address != any_v6 => vec![address],
+        None if flag.is_some() => Vec::new(),
+        _ => vec![any_v4, any_v6],
+    }
+}

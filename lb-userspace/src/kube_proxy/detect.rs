@@ -1,0 +1,192 @@
+//! Finds the service proxy that runs on this node.
+//!
+//! Netfilter rules are no evidence, because kube-proxy leaves them behind.
+
+use std::{
+    fs,
+    io::{self, Read, Write},
+    net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream},
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
+
+use lb_node::tcp_table;
+
+use super::role::{Proxy, Sighting};
+use crate::datapath::ConnectPrograms;
+
+/// kube-proxy's port for `/healthz`.
+pub(crate) const HEALTHZ_PORT: u16 = 10256;
+/// kube-proxy's port for `/metrics`.
+const METRICS_PORT: u16 = 10249;
+/// The metric that kube-proxy sets once its rules are in place.
+const LAST_SYNC: &str = "kubeproxy_sync_proxy_rules_last_timestamp_seconds";
+/// Interval of process scans, which cost a system call for each process of the node.
+const SCAN: Duration = Duration::from_secs(3);
+const METRICS_TIMEOUT: Duration = Duration::from_secs(1);
+const METRICS_LIMIT: u64 = 4 << 20;
+
+pub(super) struct Detector {
+    programs: ConnectPrograms,
+    /// Ports that the agent itself listens on.
+    own_ports: Vec<u16>,
+    processes: Vec<Proxy>,
+    scanned: Option<Instant>,
+    warned: bool,
+}
+
+impl Detector {
+    pub(super) fn new(cgroup: PathBuf, own_ports: Vec<u16>) -> Self {
+        Self {
+            programs: ConnectPrograms::new(cgroup),
+            own_ports,
+            processes: Vec::new(),
+            scanned: None,
+            warned: false,
+        }
+    }
+
+    /// Looks for a proxy. With `check_sync`, also asks kube-proxy whether it has written its rules.
+    /// Blocks.
+    pub(super) fn detect(&mut self, check_sync: bool) -> Option<Sighting> {
+        if let Some(proxy) = self.find_ebpf_proxy() {
+            let synced = None;
+            return Some(Sighting { proxy, synced });
+        }
+        if self.scanned.is_none_or(|at| at.elapsed() >= SCAN) {
+            self.processes = scan_processes();
+            self.scanned = Some(Instant::now());
+        }
+        let listeners = tcp_table::listeners().unwrap_or_else(|error| {
+            if !std::mem::replace(&mut self.warned, true) {
+                tracing::warn!("cannot look for kube-proxy's ports in /proc/net/tcp: {error}");
+            }
+            Vec::new()
+        });
+        let listener = |port| {
+            let found = listeners.iter().find(|address| address.port() == port);
+            found.filter(|_| !self.own_ports.contains(&port))
+        };
+        let metrics = listener(METRICS_PORT);
+        let listens = metrics.or(listener(HEALTHZ_PORT)).is_some();
+        let runs = |proxy| self.processes.contains(&proxy);
+        let proxy = if runs(Proxy::KubeRouter) {
+            Proxy::KubeRouter
+        } else if runs(Proxy::KubeProxy) {
+            Proxy::KubeProxy
+        } else if listens && runs(Proxy::K3s) {
+            Proxy::K3s
+        } else if listens {
+            Proxy::KubeProxy
+        } else {
+            return None;
+        };
+        let metrics = metrics.filter(|_| check_sync);
+        let page = metrics.and_then(|address| fetch_metrics(*address).ok());
+        let synced = page.and_then(|page| has_synced(&page));
+        Some(Sighting { proxy, synced })
+    }
+
+    /// Recognizes Cilium and Calico by their data planes, which stay while their agents restart.
+    fn find_ebpf_proxy(&mut self) -> Option<Proxy> {
+        // Felix has this interface only in eBPF mode, where it always implements Services.
+        if nix::net::if_::if_nametoindex("bpfin.cali").is_ok() {
+            return Some(Proxy::Calico);
+        }
+        // The query fails on a host without cgroup2, where neither can have attached a program.
+        let names = self.programs.names().ok()?;
+        names.iter().find_map(|name| classify_program(name))
+    }
+}
+
+fn classify_program(name: &str) -> Option<Proxy> {
+    if name.starts_with("cil_sock4_conn") {
+        Some(Proxy::Cilium)
+    } else {
+        name.starts_with("calico_connect").then_some(Proxy::Calico)
+    }
+}
+
+/// Lists the proxies among the processes of this network namespace. Processes that end during the
+/// scan, or that the agent may not inspect, are skipped.
+fn scan_processes() -> Vec<Proxy> {
+    let own = fs::read_link("/proc/thread-self/ns/net").ok();
+    let inspect = |dir: &Path| {
+        let name = fs::read_to_string(dir.join("comm")).ok()?;
+        let arguments = || fs::read_to_string(dir.join("cmdline")).unwrap_or_default();
+        let proxy = classify_process(name.trim_end(), arguments)?;
+        (Some(fs::read_link(dir.join("ns/net")).ok()?) == own).then_some(proxy)
+    };
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries.filter_map(|entry| inspect(&entry.path())).collect()
+}
+
+fn classify_process(name: &str, command_line: impl Fn() -> String) -> Option<Proxy> {
+    let lacks = |flags: &[&str]| !command_line().split('\0').any(|arg| flags.contains(&arg));
+    match name {
+        "kube-proxy" => lacks(&["--cleanup", "--cleanup=true", "--init-only", "--version"])
+            .then_some(Proxy::KubeProxy),
+        "kube-router" => {
+            lacks(&["--run-service-proxy=false", "--cleanup-config"]).then_some(Proxy::KubeRouter)
+        }
+        "k3s" | "k3s-server" | "k3s-agent" => Some(Proxy::K3s),
+        _ => None,
+    }
+}
+
+fn fetch_metrics(mut address: SocketAddr) -> io::Result<String> {
+    if address.ip().is_unspecified() {
+        // Go's wildcard listeners accept both families.
+        address.set_ip(IpAddr::V4(Ipv4Addr::LOCALHOST));
+    }
+    let mut stream = TcpStream::connect_timeout(&address, METRICS_TIMEOUT)?;
+    stream.set_read_timeout(Some(METRICS_TIMEOUT))?;
+    stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")?;
+    let mut page = String::new();
+    stream.take(METRICS_LIMIT).read_to_string(&mut page)?;
+    Ok(page)
+}
+
+/// Reads from kube-proxy's metrics whether it has written its rules. Returns `None` for another
+/// program's page.
+fn has_synced(page: &str) -> Option<bool> {
+    let samples = page.lines().filter(|line| line.starts_with(LAST_SYNC));
+    let mut values = samples.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
+    let synced = values.any(|seconds| seconds > 0.0);
+    page.contains("\nkubeproxy_").then_some(synced)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_processes_that_serve_services_count() {
+        let classify = |name, line: &str| classify_process(name, || line.replace(' ', "\0"));
+        let kube_proxy = classify("kube-proxy", "kube-proxy --config=x");
+        assert_eq!(kube_proxy, Some(Proxy::KubeProxy));
+        assert_eq!(classify("kube-proxy", "kube-proxy --cleanup"), None);
+        let kube_router = classify("kube-router", "kube-router --run-firewall=true");
+        assert_eq!(kube_router, Some(Proxy::KubeRouter));
+        let policies_only = "kube-router --run-service-proxy=false";
+        assert_eq!(classify("kube-router", policies_only), None);
+        assert_eq!(classify("vim", "vim kube-proxy"), None);
+    }
+
+    #[test]
+    fn socket_programs_are_recognized_by_their_truncated_names() {
+        assert_eq!(classify_program("cil_sock4_conne"), Some(Proxy::Cilium));
+        assert_eq!(classify_program("calico_connect_"), Some(Proxy::Calico));
+        assert_eq!(classify_program("naru_connect4"), None);
+    }
+
+    #[test]
+    fn metrics_show_the_first_sync() {
+        let page = |sample: &str| format!("HTTP/1.0 200 OK\r\n\r\nkubeproxy_other 1\n{sample}\n");
+        let synced = format!("{LAST_SYNC}{{ip_family=\"IPv4\"}} 1.79e+09");
+        assert_eq!(has_synced(&page(&synced)), Some(true));
+        assert_eq!(has_synced(&page(&format!("{LAST_SYNC} 0"))), Some(false));
+        assert_eq!(has_synced(&page("")), Some(false));
+        assert_eq!(has_synced("HTTP/1.0 404 Not Found\r\n\r\n"), None);
+    }
+}
