@@ -69,6 +69,16 @@ rules:
   - apiGroups: [metallb.io]
     resources: [servicel2statuses/status, servicebgpstatuses/status]
     verbs: [patch]
+  # To generate the gossip key.
+  - apiGroups: [""]
+    resources: [secrets]
+    resourceNames: [naru-gossip]
+    verbs: [get, update]
+  # To tell the removal of Naru from a restart.
+  - apiGroups: [apps]
+    resources: [daemonsets]
+    resourceNames: [naru-agent]
+    verbs: [list, watch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -79,6 +89,31 @@ roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
   name: naru-agent
+subjects:
+  - kind: ServiceAccount
+    name: naru-agent
+    namespace: naru-system
+---
+# To tell a slow restart of kube-proxy from its removal.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: naru-find-kube-proxy
+  namespace: kube-system
+rules:
+  - apiGroups: [""]
+    resources: [pods]
+    verbs: [list]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: naru-find-kube-proxy
+  namespace: kube-system
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: Role
+  name: naru-find-kube-proxy
 subjects:
   - kind: ServiceAccount
     name: naru-agent

@@ -1,7 +1,4 @@
-# One agent on each node. It needs the key by which nodes trust each other:
-#
-#   kubectl -n naru-system create secret generic naru-gossip \
-#       --from-literal=key="$(openssl rand -base64 32)"
+# One agent on each node.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -20,7 +17,7 @@ spec:
     spec:
       serviceAccountName: naru-agent
       hostNetwork: true
-      # To find the network namespaces of pods, for their sockets.
+      # To find kube-proxy's process, and the network namespaces of pods.
       hostPID: true
       priorityClassName: system-node-critical
       tolerations:
@@ -28,26 +25,23 @@ spec:
       terminationGracePeriodSeconds: 15
       containers:
         - name: agent
-          image: naru
+          image: naru.invalid/naru:0.1.0
           args:
             - agent
             - --kubernetes
             - --node-name=$(NODE_NAME)
             - --gossip-key=/etc/naru/gossip/key
+            - --gossip-secret=naru-system/naru-gossip
             - --cgroup=/host/cgroup
-            # Where kube-proxy stays.
-            # - --replace-kube-proxy=false
-            # The interface that clients come in by, where it is not that of the default route, and
-            # that of a tunnel to the pods of other nodes.
-            # - --interface=eth0
-            # - --interface=flannel.1
+            - --replace-kube-proxy=auto
+            - --daemonset=naru-system/naru-agent
           env:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
-            # Where there is no kube-proxy, this agent provides the address by which pods reach the
-            # API server: it reaches that by the server's own.
+            # Only for a first start without kube-proxy, if the API server has an unusual port
+            # (docs/kube-proxy.md).
             # - {name: KUBERNETES_SERVICE_HOST, value: 192.168.56.101}
-            # - {name: KUBERNETES_SERVICE_PORT, value: "6443"}
+            # - {name: KUBERNETES_SERVICE_PORT, value: "443"}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

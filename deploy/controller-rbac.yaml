@@ -45,6 +45,19 @@ rules:
   - apiGroups: [events.k8s.io]
     resources: [events]
     verbs: [create]
+  # For --install-crds.
+  - apiGroups: [apiextensions.k8s.io]
+    resources: [customresourcedefinitions]
+    resourceNames:
+      - bfdprofiles.metallb.io
+      - bgpadvertisements.metallb.io
+      - bgppeers.metallb.io
+      - communities.metallb.io
+      - ipaddresspools.metallb.io
+      - l2advertisements.metallb.io
+      - servicebgpstatuses.metallb.io
+      - servicel2statuses.metallb.io
+    verbs: [get, create, patch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

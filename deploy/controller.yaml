@@ -29,8 +29,12 @@ spec:
                   matchLabels: {app: naru-controller}
       containers:
         - name: controller
-          image: naru
-          args: [controller, --identity=$(POD_NAME), --lease-namespace=naru-system]
+          image: naru.invalid/naru:0.1.0
+          args:
+            - controller
+            - --identity=$(POD_NAME)
+            - --lease-namespace=naru-system
+            - --install-crds
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}

@@ -1,17 +1,21 @@
-# Everything: kubectl apply -k deploy. The same by Helm: helm/naru.
+# The whole installation: kubectl apply -k deploy. The same objects are in single/naru.yaml, and in
+# the chart helm/naru.
 #
-# Where MetalLB's CustomResourceDefinitions are installed, leave crds.yaml out: they are of the same
-# names, and Naru reads what is written for them.
+# crds.yaml is left out on purpose. The controller installs the definitions that are missing, so
+# MetalLB's stay as they are, and `kubectl delete -k deploy` keeps the pools.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
   - namespace.yaml
-  - crds.yaml
+  - gossip.yaml
   - agent-rbac.yaml
   - agent.yaml
   - controller-rbac.yaml
   - controller.yaml
+  - keep-pools.yaml
 images:
-  - name: naru
-    newName: ghcr.io/naru-lb/naru
+  # No registry can exist under .invalid (RFC 6761), so nodes run only the image that you import.
+  # To use your own registry, change newName.
+  - name: naru.invalid/naru
+    newName: naru.invalid/naru
     newTag: 0.1.0

@@ -2,6 +2,7 @@
 
 #[cfg(test)]
 mod commands;
+mod install_yaml;
 #[cfg(test)]
 mod links;
 #[cfg(test)]
@@ -18,8 +19,8 @@ use lb_common::{Verdict, verdict::Fate};
 use crate::{files, host};
 
 pub(crate) const HELP: &str = "\
-Writes the tables of verdicts, commands, annotations and metrics in docs/, and the testbed files of
-vagrant/, from the code. `cargo xtask test lint unit` fails if they are out of date.";
+Writes the tables of verdicts, commands, annotations and metrics in docs/, the testbed files of
+vagrant/, and deploy/single/naru.yaml. `cargo xtask test lint unit` fails if they are out of date.";
 
 const INTRO: &str = "\
 # Verdicts
@@ -65,9 +66,10 @@ const GROUPS: [(Fate, &str, &str); 4] = [
 
 /// `cargo xtask docs`: writes the pages.
 pub(crate) fn run() -> Result<ExitCode> {
-    let path = path();
-    files::write(&path, verdicts())?;
-    println!("written: {}", path.display());
+    for (path, text) in generated()? {
+        files::write(&path, text)?;
+        println!("written: {}", path.display());
+    }
     // Only the tests link to the agent.
     let mut tables = host::cargo("test");
     tables.args(["--quiet", "-p", "xtask", "docs::reference"]);
@@ -82,16 +84,21 @@ pub(crate) fn run() -> Result<ExitCode> {
 
 /// Fails where a page is not what the code says.
 pub(crate) fn check() -> Result<()> {
-    let path = path();
-    if files::read(&path)? != verdicts() {
-        let path = path.display();
-        bail!("{path} is out of date: run `cargo xtask docs`, and commit it");
+    for (path, text) in generated()? {
+        if files::read(&path)? != text {
+            let path = path.display();
+            bail!("{path} is out of date: run `cargo xtask docs`, and commit it");
+        }
     }
     Ok(())
 }
 
-fn path() -> PathBuf {
-    host::root().join("docs/verdicts.md")
+/// Returns the generated files, each with its current text.
+fn generated() -> Result<[(PathBuf, String); 2]> {
+    Ok([
+        (host::root().join("docs/verdicts.md"), verdicts()),
+        (install_yaml::path(), install_yaml::generate()?),
+    ])
 }
 
 fn verdicts() -> String {

@@ -16,7 +16,7 @@ use crate::{
 
 pub(crate) const HELP: &str = "\
 Builds the container image as target/image/naru.tar, from deploy/Containerfile, without a daemon.
-It has the name that deploy/ uses, so a node with the image pulls nothing.
+It has the name that deploy/ uses. That name cannot be pulled, so import the image on each node.
 
 Examples:
   cargo xtask image
@@ -41,7 +41,7 @@ pub(crate) struct Args {
 }
 
 /// The name by which `deploy/kustomization.yaml` and the chart know it.
-const NAME: &str = concat!("ghcr.io/naru-lb/naru:", env!("CARGO_PKG_VERSION"));
+const NAME: &str = concat!("naru.invalid/naru:", env!("CARGO_PKG_VERSION"));
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let needs = args.arch.iter().flat_map(|it| Need::of(*it)).chain(NEEDS);

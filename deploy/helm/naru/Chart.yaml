@@ -5,6 +5,3 @@ type: application
 version: 0.1.0
 appVersion: 0.1.0
 kubeVersion: ">=1.30.0-0"
-home: https://github.com/naru-lb/naru
-sources:
-  - https://github.com/naru-lb/naru

@@ -1,22 +1,23 @@
-# The image, which you build (docs/kubernetes.md). The tag is the chart's appVersion unless said.
+# The image, which you build (docs/kubernetes.md). The default name cannot be pulled: import the image on
+# each node, or name your own registry. The tag defaults to the chart's appVersion.
 image:
-  repository: ghcr.io/naru-lb/naru
+  repository: naru.invalid/naru
   tag: ""
   # Kubernetes' own choice unless said: Always, IfNotPresent or Never.
   pullPolicy: ""
 imagePullSecrets: []
 
-# Whether Naru also serves cluster IPs and node ports; false where kube-proxy stays.
-replaceKubeProxy: true
+# Whether Naru also serves cluster IPs and node ports: true, false, or auto, which does so on nodes
+# where neither kube-proxy nor another replacement runs.
+replaceKubeProxy: auto
 
-# The API server's own address. It has to be said where there is no kube-proxy: the usual one is a
-# cluster IP, which the agent that asks is to provide.
+# The API server's own address. Needed only for a first start without kube-proxy, if the API server
+# has an unusual port (docs/kube-proxy.md).
 apiServer:
   host: ""
   port: 6443
 
-# The interfaces that clients come in by, where that is not the one of the default route, and that of
-# a tunnel to the pods of other nodes: [eth0, flannel.1].
+# The interfaces to attach to, such as [eth0, flannel.1]. By default the agent finds them.
 interfaces: []
 
 # Of Services of type LoadBalancer those of this class alone, such as naru.dev/naru. For running

@@ -73,7 +73,7 @@ impl Images {
     fn manifest(&self, name: &str, tag: &str) -> Result<Blob> {
         // One at a time: the next one needs the same layers.
         let mut blobs = self.blobs.lock().unwrap_or_else(PoisonError::into_inner);
-        let (config, layers) = match name.ends_with("naru-lb/naru") {
+        let (config, layers) = match name.rsplit('/').next() == Some("naru") {
             true => self.unpack()?,
             false => self.make(&mut blobs, name, tag)?,
         };

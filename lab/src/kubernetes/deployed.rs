@@ -16,8 +16,6 @@ use serde_json::{Value, json};
 use super::{Kube, KubeOptions, NAMESPACE, PATIENCE, machine};
 use crate::{
     cgroup::Cgroup,
-    cluster::write_key,
-    controlplane::PORT,
     error::{Error, Result},
     naru::Naru,
     topology::{PodRoutes, TUNNEL, UPLINK},
@@ -25,7 +23,7 @@ use crate::{
 };
 
 /// What `kubectl apply -k deploy` reads.
-const DEPLOY: [(&str, &str); 7] = [
+const DEPLOY: [(&str, &str); 8] = [
     (
         "kustomization.yaml",
         include_str!("../../../deploy/kustomization.yaml"),
@@ -34,7 +32,11 @@ const DEPLOY: [(&str, &str); 7] = [
         "namespace.yaml",
         include_str!("../../../deploy/namespace.yaml"),
     ),
-    ("crds.yaml", include_str!("../../../deploy/crds.yaml")),
+    ("gossip.yaml", include_str!("../../../deploy/gossip.yaml")),
+    (
+        "keep-pools.yaml",
+        include_str!("../../../deploy/keep-pools.yaml"),
+    ),
     (
         "agent-rbac.yaml",
         include_str!("../../../deploy/agent-rbac.yaml"),
@@ -104,7 +106,7 @@ impl Deployed {
 }
 
 impl Kube {
-    /// Applies everything; returns when all agents answer.
+    /// Applies everything; returns when all agents answer and pools can be created.
     pub(super) fn deploy(&self) -> Result<()> {
         let dir = self.lab.dir().join("naru");
         let deploy = dir.join("deploy");
@@ -115,15 +117,11 @@ impl Kube {
         let overlay = self.overlay(&self.options).to_string();
         write(&dir.join("kustomization.yaml"), &overlay)?;
         self.kubectl(&format!("apply -k {}", dir.display()))?;
-        let key = self.lab.dir().join("gossip.key");
-        write_key(&key)?;
-        let secret = format!(
-            "secret generic naru-gossip --from-file=key={}",
-            key.display()
-        );
-        self.kubectl(&format!("create -n {NAMESPACE} {secret}"))?;
-        let mut agents = self.agents.values();
-        agents.try_for_each(|agent| agent.wait_ready(PATIENCE))
+        for agent in self.agents.values() {
+            agent.wait_ready(PATIENCE)?;
+        }
+        // The controller installs this definition last.
+        until(PATIENCE, || self.kubectl("get ipaddresspools").map(drop))
     }
 
     /// What is to be changed for the lab.
@@ -134,19 +132,11 @@ impl Kube {
             args.extend([UPLINK, TUNNEL].map(|name| format!("--interface={name}")));
         }
         args.extend(options.args.iter().cloned());
-        let server = topology
-            .ip_families
-            .primary(topology.nodes[0].address)
-            .to_string();
         let agent = json!({
             "apiVersion": "apps/v1",
             "kind": "DaemonSet",
             "metadata": { "name": "naru-agent", "namespace": NAMESPACE },
             "spec": { "template": { "spec": {
-                "containers": [{ "name": "agent", "env": [
-                    { "name": "KUBERNETES_SERVICE_HOST", "value": server },
-                    { "name": "KUBERNETES_SERVICE_PORT", "value": PORT.to_string() },
-                ] }],
                 // All nodes are on one machine, each with a part of its cgroups.
                 "volumes": [{ "name": "cgroup", "hostPath": { "path": machine::CGROUP } }],
             } } },

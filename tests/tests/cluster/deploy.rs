@@ -3,13 +3,17 @@
 
 use std::{collections::BTreeMap, fs, path::Path};
 
+use naru_lab::KubeOptions;
 use serde_json::Value;
 
 use self::desk::{Desk, NAMESPACE};
-use crate::scene::{POOL, naru, wait};
+use crate::scene::{POOL, naru, options, wait};
 
+mod api_server;
 mod desk;
 mod image;
+mod kube_proxy;
+mod lifecycle;
 mod monitoring;
 
 /// Kinds of the Prometheus operator, with whatever is in them.
@@ -53,6 +57,13 @@ fn deployed(name: &str) -> String {
     root.join("deploy").join(name).display().to_string()
 }
 
+/// Returns the options of a cluster of two nodes.
+fn two_nodes() -> KubeOptions {
+    let mut options = options();
+    options.topology.nodes.truncate(2);
+    options
+}
+
 /// The chart and the plain YAML are of the same objects, and an API server takes both.
 #[test]
 fn helm_and_kustomize_say_the_same() {
@@ -64,8 +75,19 @@ fn helm_and_kustomize_say_the_same() {
     let chart = desk.template("");
     let mut expected = desk.objects(&plain);
     let mut rendered = desk.objects(&chart);
-    // Each makes what the other one leaves to the user.
-    assert!(expected.remove("Namespace naru-system").is_some());
+    let single = fs::read_to_string(deployed("single/naru.yaml")).unwrap();
+    assert_eq!(desk.objects(&single), expected);
+    // Helm neither creates nor deletes the namespace. It generates the key and installs the CRDs
+    // itself.
+    for name in [
+        "Namespace naru-system",
+        "ValidatingAdmissionPolicy naru-keep-pools",
+        "ValidatingAdmissionPolicyBinding naru-keep-pools",
+        "Secret naru-gossip",
+    ] {
+        assert!(expected.remove(name).is_some(), "{name}");
+    }
+    expected.extend(desk.objects(&fs::read_to_string(deployed("crds.yaml")).unwrap()));
     let secret = rendered.remove("Secret naru-gossip").unwrap();
     let key = secret["data"]["key"].as_str().unwrap();
     // Twice base64, of the Secret and of the key: 32 bytes.
@@ -73,7 +95,7 @@ fn helm_and_kustomize_say_the_same() {
     for (name, object) in &expected {
         assert_eq!(rendered.get(name), Some(object), "{name}");
     }
-    let image = format!("ghcr.io/naru-lb/naru:{}", env!("CARGO_PKG_VERSION"));
+    let image = format!("naru.invalid/naru:{}", env!("CARGO_PKG_VERSION"));
     assert!(chart.contains(&image), "the chart is of another version");
     let names = |of: &BTreeMap<String, Value>| of.keys().cloned().collect::<Vec<_>>();
     assert_eq!(names(&rendered), names(&expected));
@@ -91,6 +113,9 @@ fn helm_and_kustomize_say_the_same() {
     };
     assert_eq!([crds("crds: true"), crds("crds: false")], [8, 0]);
 
+    let always = desk.template("replaceKubeProxy: true");
+    assert!(always.contains("--replace-kube-proxy=true"));
+
     every_value_arrives(&desk, &desk.objects(&other));
     check_reads(&desk, &[("chart", &chart), ("kustomized", &plain)]);
 }
@@ -100,7 +125,8 @@ fn every_value_arrives(desk: &Desk, other: &BTreeMap<String, Value>) {
     for (object, expected) in [
         (
             "DaemonSet naru-agent",
-            "--replace-kube-proxy=false --interface=eth* --interface=flannel.1 \
+            "--replace-kube-proxy=false --daemonset=naru-system/naru-agent \
+             --interface=eth* --interface=flannel.1 \
              --load-balancer-class=naru.dev/naru --metrics=$(POD_IP):7948 --no-preempt \
              --hold-down=30",
         ),

@@ -21,7 +21,7 @@ spec:
       imagePullSecrets: {{- toYaml . | nindent 8 }}
       {{- end }}
       hostNetwork: true
-      # To find the network namespaces of pods, for their sockets.
+      # To find kube-proxy's process, and the network namespaces of pods.
       hostPID: true
       priorityClassName: system-node-critical
       {{- with .Values.agent.nodeSelector }}
@@ -42,10 +42,12 @@ spec:
             - --kubernetes
             - --node-name=$(NODE_NAME)
             - --gossip-key=/etc/naru/gossip/key
-            - --cgroup=/host/cgroup
-            {{- if not .Values.replaceKubeProxy }}
-            - --replace-kube-proxy=false
+            {{- if not .Values.gossip.existingSecret }}
+            - --gossip-secret={{ .Release.Namespace }}/naru-gossip
             {{- end }}
+            - --cgroup=/host/cgroup
+            - --replace-kube-proxy={{ .Values.replaceKubeProxy | default false }}
+            - --daemonset={{ .Release.Namespace }}/naru-agent
             {{- range .Values.interfaces }}
             - {{ printf "--interface=%s" . | quote }}
             {{- end }}

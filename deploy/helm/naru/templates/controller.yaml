@@ -48,6 +48,9 @@ spec:
             - controller
             - --identity=$(POD_NAME)
             - --lease-namespace={{ .Release.Namespace }}
+            {{- if ne (toString .Values.crds) "false" }}
+            - --install-crds
+            {{- end }}
             {{- with include "naru.args" (list . .Values.controller.args) | trim }}
             {{- . | nindent 12 }}
             {{- end }}
