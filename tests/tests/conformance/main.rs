@@ -1,5 +1,5 @@
 //! Kubernetes' own network tests, `[sig-network]`, on a cluster of the lab with Naru in the place of
-//! kube-proxy and MetalLB.
+//! MetalLB, and beside kube-proxy or in its place.
 //!
 //! One run of the upstream program does all of them; each is told here as a test of its own.
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)]
@@ -21,7 +21,7 @@ use std::{
 
 use clap::Parser;
 use libtest_mimic::{Arguments, Trial};
-use naru_lab::{IpFamilies, Kube, KubeOptions, Lab, Topology, UPLINK};
+use naru_lab::{IpFamilies, Kube, KubeOptions, KubeProxy, Lab, PodNetwork, Topology, UPLINK};
 use serde_json::Value;
 
 /// The addresses that Services get.
@@ -45,12 +45,43 @@ struct Args {
     /// The IP addresses of the cluster's nodes, pods and Services
     #[arg(long, value_enum, default_value_t, value_name = "FAMILIES")]
     ip_families: IpFamilies,
+    /// The software that connects the pods [default: flannel with IPv4 alone, otherwise lab]
+    #[arg(long, value_enum, value_name = "NETWORK")]
+    pod_network: Option<PodNetwork>,
+    /// Run kube-proxy in this mode
+    #[arg(long, value_enum, default_value_t, value_name = "MODE")]
+    kube_proxy: KubeProxy,
     /// The number of nodes; they are in three zones
     #[arg(long, default_value_t = 3, value_name = "N")]
     nodes: u8,
     /// Restart the agents once a minute while the tests run
     #[arg(long)]
     restart_agents: bool,
+}
+
+impl Args {
+    fn pod_network(&self) -> PodNetwork {
+        self.pod_network.unwrap_or(match self.ip_families {
+            IpFamilies::Ipv4 => PodNetwork::Flannel,
+            IpFamilies::DualStack | IpFamilies::Ipv6 => PodNetwork::Lab,
+        })
+    }
+
+    /// Describes the kind of cluster.
+    fn cluster(&self) -> String {
+        let (network, families) = (self.pod_network().name(), self.ip_families.name());
+        format!(
+            "{network}, kube-proxy {}, {families}",
+            self.kube_proxy.name()
+        )
+    }
+
+    /// Returns the path of a file that stays after the run. Runs in different kinds of cluster can
+    /// take place at the same time.
+    fn output_file(&self, extension: &str) -> PathBuf {
+        let cluster = self.cluster().replace(',', "").replace(' ', "-");
+        Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("conformance-{cluster}.{extension}"))
+    }
 }
 
 /// What became of an upstream test.
@@ -71,10 +102,12 @@ fn main() -> ExitCode {
         return ExitCode::FAILURE;
     };
     let report = run(Path::new(&tests), &args);
+    fs::write(args.output_file("json"), &report).unwrap();
+    let report = serde_json::from_str(&report).unwrap();
     if args.focus.is_none() {
-        page::keep(args.ip_families, &report);
+        page::update(&args.cluster(), &report);
     }
-    let trials = outcomes(&serde_json::from_str(&report).unwrap()).into_iter();
+    let trials = outcomes(&report).into_iter();
     let trials = trials.map(|it| {
         let is_left_out = it.state == "skipped";
         let trial = Trial::test(it.name, move || match it.state.as_str() {
@@ -90,6 +123,8 @@ fn main() -> ExitCode {
 fn run(tests: &Path, args: &Args) -> String {
     let path = |name| PathBuf::from(env::var_os(name).expect(name));
     let kube = Kube::start(KubeOptions {
+        pod_network: args.pod_network(),
+        kube_proxy: args.kube_proxy,
         topology: Topology::nuc_of(args.nodes).with_ip_families(args.ip_families),
         ..KubeOptions::new(
             path("NARU_BIN"),
@@ -144,7 +179,7 @@ fn run(tests: &Path, args: &Args) -> String {
             let kube = &kube;
             scope.spawn(move || restart_agents(kube, &is_done));
         }
-        follow(command, args.ip_families);
+        follow(command, &args.output_file("log"));
         drop(done);
     });
     fs::read_to_string(dir.join(REPORT)).expect("a report of the tests")
@@ -194,9 +229,7 @@ fn restart_agents(kube: &Kube, is_done: &Receiver<()>) {
 
 /// Runs the upstream program, and prints a line for each test that has ended. All that it says is in a
 /// file.
-fn follow(mut command: Command, families: IpFamilies) {
-    let log = format!("conformance-{}.log", families.name());
-    let log = Path::new(env!("CARGO_TARGET_TMPDIR")).join(log);
+fn follow(mut command: Command, log: &Path) {
     println!("what the tests say is in {}", log.display());
     let mut log = File::create(log).unwrap();
     let mut child = command

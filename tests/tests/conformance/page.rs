@@ -1,13 +1,11 @@
-//! The page that tells what the tests said: of the last complete run in each kind of cluster.
+//! Writes `docs/conformance.md`: a column for the last complete run in each kind of cluster.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     env, fs,
-    path::{Path, PathBuf},
+    path::Path,
 };
 
-use clap::ValueEnum;
-use naru_lab::IpFamilies;
 use serde_json::Value;
 
 use crate::{
@@ -15,79 +13,106 @@ use crate::{
     selection::{LEFT_OUT, LEFT_OUT_OF_IPV6},
 };
 
-/// Keeps the report of a complete run, and writes `docs/conformance.md` where NARU_DOCS says so.
-pub(crate) fn keep(families: IpFamilies, report: &str) {
-    fs::write(kept(families), report).expect("the kept report");
-    if env::var_os("NARU_DOCS").is_some_and(|it| it == "write") {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/conformance.md");
-        fs::write(path, page()).expect("docs/conformance.md");
+/// The first cell of the table of results.
+const CORNER: &str = "| tests |";
+const NOT_RUN: &str = "–";
+
+/// The columns of the table by their heading, `CLUSTER; DAY`. Each has a cell for each group of tests.
+type Columns = BTreeMap<String, BTreeMap<String, String>>;
+
+/// Replaces the column of a cluster by the results of a complete run, if `NARU_DOCS` is `write`.
+pub(crate) fn update(cluster: &str, report: &Value) {
+    if env::var_os("NARU_DOCS").is_none_or(|value| value != "write") {
+        return;
     }
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/conformance.md");
+    let mut columns = parse_columns(&fs::read_to_string(&path).expect("docs/conformance.md"));
+    columns.retain(|heading, _| !heading.starts_with(&format!("{cluster};")));
+    let started = report[0]["StartTime"].as_str().unwrap_or_default();
+    let day = started.get(..10).unwrap_or(started);
+    let (skipped, ran): (Vec<_>, Vec<_>) = outcomes(report)
+        .into_iter()
+        .partition(|outcome| outcome.state == "skipped");
+    columns.insert(format!("{cluster}; {day}"), count_passed(&ran));
+    fs::write(path, render_page(&columns, &skipped)).expect("docs/conformance.md");
 }
 
-fn kept(families: IpFamilies) -> PathBuf {
-    let name = format!("conformance-{}.json", families.name());
-    Path::new(env!("CARGO_TARGET_TMPDIR")).join(name)
+fn parse_columns(page: &str) -> Columns {
+    let table = page.lines().skip_while(|line| !line.starts_with(CORNER));
+    let table = table.take_while(|line| line.starts_with('|'));
+    let rows = table.map(|line| line.trim_matches('|').split('|').map(str::trim).collect());
+    let rows: Vec<Vec<&str>> = rows.collect();
+    let mut columns = Columns::new();
+    for row in rows.iter().skip(2) {
+        for (heading, cell) in rows[0].iter().zip(row).skip(1) {
+            let column = columns.entry((*heading).to_owned()).or_default();
+            column.insert(row[0].to_owned(), (*cell).to_owned());
+        }
+    }
+    columns
 }
 
-fn page() -> String {
-    let mut groups: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    let (mut heads, mut rules, mut skipped) = (String::new(), String::new(), BTreeMap::new());
-    let mut runs = 0;
-    for families in IpFamilies::value_variants() {
-        let Ok(text) = fs::read_to_string(kept(*families)) else {
-            continue;
-        };
-        let report: Value = serde_json::from_str(&text).expect("a report of ginkgo");
-        let day = report[0]["StartTime"].as_str().unwrap_or_default();
-        heads += &format!(" {}, {} |", families.name(), day.get(..10).unwrap_or(day));
-        rules += "---|";
-        let mut counts: BTreeMap<String, [u32; 2]> = BTreeMap::new();
-        for it in outcomes(&report) {
-            if it.state == "skipped" {
-                let name = it.name.trim_start_matches("[sig-network] ");
-                skipped.insert(name.to_owned(), it.message);
-                continue;
-            }
-            let [passed, all] = counts.entry(group(&it)).or_default();
-            *passed += u32::from(it.state == "passed");
-            *all += 1;
-        }
-        for (group, [passed, all]) in counts {
-            let cells = groups.entry(group).or_default();
-            cells.resize(runs, "–".to_owned());
-            cells.push(format!("{passed} of {all}"));
-        }
-        runs += 1;
+fn count_passed(outcomes: &[Outcome]) -> BTreeMap<String, String> {
+    let mut counts: BTreeMap<String, [u32; 2]> = BTreeMap::new();
+    for outcome in outcomes {
+        let [passed, all] = counts.entry(group(outcome)).or_default();
+        *passed += u32::from(outcome.state == "passed");
+        *all += 1;
     }
-    let rows = groups.into_iter().map(|(group, mut cells)| {
-        cells.resize(runs, "–".to_owned());
+    let cells = counts.into_iter();
+    cells
+        .map(|(group, [passed, all])| (group, format!("{passed} of {all}")))
+        .collect()
+}
+
+fn render_table(columns: &Columns) -> String {
+    let headings: Vec<&str> = columns.keys().map(String::as_str).collect();
+    let rule = "---|".repeat(columns.len() + 1);
+    let groups: BTreeSet<&String> = columns.values().flat_map(BTreeMap::keys).collect();
+    let rows = groups.into_iter().map(|group| {
+        let cells = columns.values().map(|column| column.get(group));
+        let cells: Vec<&str> = cells
+            .map(|cell| cell.map_or(NOT_RUN, |text| text))
+            .collect();
         format!("| {group} | {} |\n", cells.join(" | "))
     });
     let rows: String = rows.collect();
+    format!("{CORNER} {} |\n|{rule}\n{rows}", headings.join(" | "))
+}
+
+fn render_page(columns: &Columns, skipped: &[Outcome]) -> String {
     let cell = |text: &str| text.replace('|', "\\|").replace('\n', " ");
-    let skipped = skipped.iter();
-    let skipped = skipped.map(|(name, why)| format!("| {} | {} |\n", cell(name), cell(why)));
+    let skipped = skipped.iter().map(|outcome| {
+        let name = outcome.name.trim_start_matches("[sig-network] ");
+        format!("| {} | {} |\n", cell(name), cell(&outcome.message))
+    });
+    let skipped: String = skipped.collect::<BTreeSet<_>>().into_iter().collect();
     let left_out = LEFT_OUT.map(|(pattern, why)| format!("| `{}` | {why} |\n", cell(pattern)));
     let (pattern, why) = LEFT_OUT_OF_IPV6;
     let of_ipv6 = format!("| `{}` | with IPv6 alone: {why} |\n", cell(pattern));
+    let left_out = left_out.concat() + &of_ipv6;
     let version = env::var("NARU_KUBERNETES").unwrap_or_default();
+    let table = render_table(columns);
     format!(
         "# What Kubernetes' tests say
 
 <!-- Made by `NARU_DOCS=write cargo xtask test conformance`: change it in tests/tests/conformance. -->
 
-Kubernetes has its own tests for the network of a cluster. This page shows how many of them pass with Naru, which
-replaces kube-proxy and MetalLB. The cluster has Kubernetes {version} and three nodes. The columns are clusters with
-IPv4, with both IP families, and with IPv6.
+Kubernetes has its own tests for the network of a cluster. This page shows how many of them pass with Naru, on three
+nodes with Kubernetes {version}. Each column is one complete run. Its heading gives the
+[pod network](lab.md#pod-networks-kube-proxy-and-networkpolicies), the mode of kube-proxy, the IP families and the day.
 
-| tests |{heads}
-|---|{rules}
-{rows}
+Naru serves the load balancer addresses in every run. Cluster IPs and node ports are served by kube-proxy where it runs,
+and by Naru otherwise. On Flannel, the agents have the arguments and the environment of `deploy/`.
+
+{table}
 To run them yourself, you need a machine that can run [the lab](lab.md):
 
 ```
-cargo xtask test conformance                              all, with IPv4
-cargo xtask test conformance -- --ip-families dual-stack  all, with both families
+cargo xtask test conformance                              all, on Flannel without kube-proxy
+cargo xtask test conformance -- --kube-proxy iptables     all, on Flannel beside kube-proxy
+cargo xtask test conformance -- --pod-network lab         all, on the lab's own pod network
+cargo xtask test conformance -- --ip-families dual-stack  the same with both families
 cargo xtask test conformance -- LoadBalancers             tests with this word in their name
 cargo xtask test conformance -- --nodes 6 Traffic         some need six nodes
 cargo xtask test conformance -- --restart-agents          restart Naru's agents once a minute meanwhile
@@ -97,14 +122,12 @@ cargo xtask test conformance -- --restart-agents          restart Naru's agents 
 
 | test | reason |
 |---|---|
-{}
+{skipped}
 ## Tests that are left out
 
 | tests with these words | reason |
 |---|---|
-{}",
-        skipped.collect::<String>(),
-        left_out.concat() + &of_ipv6
+{left_out}"
     )
 }
 
