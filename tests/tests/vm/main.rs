@@ -13,6 +13,7 @@
 
 mod guest;
 mod hub;
+mod neighbours;
 mod service;
 mod site;
 
@@ -30,7 +31,7 @@ use crate::{
 /// A case by its name.
 type Case = (&'static str, fn() -> Result<(), Failed>);
 
-const CASES: [Case; 8] = [
+const CASES: [Case; 10] = [
     (
         "1 Vagrant's scripts make three nodes and a client",
         provisioned,
@@ -60,7 +61,15 @@ const CASES: [Case; 8] = [
         service::rebooted,
     ),
     (
-        "8 the node that announces dies, and another one takes over",
+        "8 beside Calico's IPIP tunnel, the agent finds tunl0 and reaches the pods behind it",
+        neighbours::pods_behind_ipip,
+    ),
+    (
+        "9 beside IPVS, one node announces an address that all have on kube-ipvs0",
+        neighbours::address_on_kube_ipvs0,
+    ),
+    (
+        "10 the node that announces dies, and another one takes over",
         taken_over,
     ),
 ];

@@ -11,8 +11,10 @@ use anyhow::{Context, Result};
 use crate::{files, host, setup::show};
 
 /// What a box of Vagrant's has, as far as the testbed's scripts need it: they install
-/// nothing where this is there, and the machines have no way out.
-const PACKAGES: &str = "systemd,systemd-sysv,udev,kmod,iproute2,procps,python3,curl";
+/// nothing where this is there, and the machines have no way out. The second line is
+/// for the cases with IPIP and IPVS.
+const PACKAGES: &str = "systemd,systemd-sysv,udev,kmod,iproute2,procps,python3,curl,\
+                        busybox,iptables,iputils-arping,ipvsadm";
 /// What mmdebstrap is told. It runs as root where this is root, else in a user namespace.
 const RECIPE: [&str; 6] = [
     "--variant=apt",
