@@ -19,5 +19,6 @@ mod changing;
 mod deploy;
 mod figures;
 mod following;
+mod neighbours;
 mod routers;
 mod tutorials;

@@ -6,18 +6,23 @@ use std::{
     time::{Duration, Instant},
 };
 
-use naru_lab::{Kube, LoadOptions};
+use naru_lab::{Kube, KubeOptions, KubeProxy, LoadOptions, PodNetwork};
 
 use crate::scene::{
     NODES, class_room, expose, field, figure, given, kubectl, load, measured, metrics, none_failed,
-    pods, report, rolled_out, value, wait, wait_answering,
+    options, pods, report, rolled_out, start, value, wait, wait_answering,
 };
 
 /// The user chooses the address; `ab` from outside, and what each pod served is counted as the
 /// tutorial counts it, by its log.
 #[test]
 fn d_an_address_that_was_asked_for() {
-    let kube = class_room();
+    // The tutorial has kind with Calico.
+    let kube = start(KubeOptions {
+        pod_network: PodNetwork::CalicoImitation,
+        kube_proxy: KubeProxy::Iptables,
+        ..options()
+    });
     kubectl(
         &kube,
         "create deployment web --image=nginx --replicas=3 --port=80",

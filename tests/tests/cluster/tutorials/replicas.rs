@@ -1,6 +1,6 @@
 //! A: replicas in turn. B: node ports.
 
-use naru_lab::{KubeOptions, Tally, Topology};
+use naru_lab::{KubeOptions, KubeProxy, PodNetwork, Tally, Topology};
 
 use crate::scene::{
     answering, class_room, field, kubectl, load, nest_server, none_failed, options, pods, scale,
@@ -12,6 +12,10 @@ use crate::scene::{
 fn a_five_replicas_round_robin() {
     let kube = start(KubeOptions {
         topology: Topology::nuc_of(5),
+        // The network of k3s, which k3d runs.
+        pod_network: PodNetwork::Flannel,
+        kube_proxy: KubeProxy::Iptables,
+        network_policies: true,
         ..options()
     });
     let url = nest_server(&kube, 5);

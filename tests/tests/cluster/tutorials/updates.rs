@@ -1,16 +1,20 @@
 //! F: the life of a Deployment behind a cluster IP and its name.
 
-use naru_lab::Kube;
+use naru_lab::{Kube, KubeOptions, PodNetwork};
 
 use crate::scene::{
-    NODES, class_room, field, given, kubectl, load, none_failed, pods, report, rolled_out, scale,
-    wait, wait_answering,
+    NODES, field, given, kubectl, load, none_failed, options, pods, report, rolled_out, scale,
+    start, wait, wait_answering,
 };
 
 /// A cluster IP, reached from every node and from pods, through a life of its Deployment.
 #[test]
 fn f_rolling_updates_behind_a_cluster_ip() {
-    let kube = class_room();
+    // The tutorial has Flannel. Its balancer is kube-proxy, whose place Naru takes.
+    let kube = start(KubeOptions {
+        pod_network: PodNetwork::Flannel,
+        ..options()
+    });
     let create = "create deployment simple-app --image=simple-app:v1 --replicas=3 --port=5000";
     kubectl(&kube, create);
     kubectl(
