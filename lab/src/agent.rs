@@ -26,6 +26,7 @@ pub struct AgentOptions {
     naru: PathBuf,
     args: Vec<OsString>,
     environment: Vec<(OsString, OsString)>,
+    discovering: bool,
 }
 
 impl AgentOptions {
@@ -37,7 +38,15 @@ impl AgentOptions {
             naru: naru.into(),
             args: Vec::new(),
             environment: Vec::new(),
+            discovering: false,
         }
+    }
+
+    /// Adds no `--interface` and no `--attach`, so that the agent finds its interfaces itself.
+    #[must_use]
+    pub fn discovering(mut self) -> Self {
+        self.discovering = true;
+        self
     }
 
     /// Reads this directory.
@@ -177,8 +186,11 @@ impl Agent {
             args, environment, ..
         } = &self.options;
         let is_said = |option: &str| args.iter().any(|arg| arg == option);
-        let mut command = self.command(&["agent", "--node-name", &self.node]);
-        if !is_said("--interface") {
+        let mut command = self.command(&["agent"]);
+        if !is_said("--node-name") {
+            command.args(["--node-name", &self.node]);
+        }
+        if !self.options.discovering && !is_said("--interface") {
             command.args(["--interface", UPLINK]);
             if !is_said("--attach") {
                 command.args(["--attach", "native"]);

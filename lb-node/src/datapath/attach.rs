@@ -23,7 +23,7 @@ pub enum AttachMode {
     /// generic.
     #[default]
     Auto,
-    /// In the driver; an error if it does not support XDP.
+    /// In the driver of each network card; an error if it does not support XDP. Tunnels use generic XDP.
     Native,
     /// After the driver, in the kernel's receive path: works on any interface, slower.
     Generic,
@@ -100,18 +100,42 @@ impl Datapath {
         self.detach_where(|kind, index| !is_of_pod(kind) && !keep.contains(&index))
     }
 
-    /// Takes programs away by the kind and the interface of their pins; gives the interfaces.
-    pub(super) fn detach_where(&self, goes: impl Fn(&str, u32) -> bool) -> Result<BTreeSet<u32>> {
+    /// Removes generic XDP from an interface and leaves its TC programs. Returns whether it was attached.
+    pub fn detach_generic_xdp(&mut self, ifindex: u32) -> Result<bool> {
+        let pin = self.xdp_pin(ifindex, false);
+        let was_attached = pin.exists();
+        unpin::link(&pin)?;
+        Ok(was_attached)
+    }
+
+    /// Returns the indices of the interfaces that have pinned programs, pods' veths aside.
+    pub fn attached_interfaces(&self) -> Result<BTreeSet<u32>> {
+        let pins = self.interface_pins()?.into_iter();
+        let pins = pins.filter(|(kind, ..)| !is_of_pod(kind));
+        Ok(pins.map(|(_, index, _)| index).collect())
+    }
+
+    /// Lists the kind, interface index and path of every link that is pinned for an interface.
+    fn interface_pins(&self) -> Result<Vec<(String, u32, PathBuf)>> {
         let dir = self.options.pin_dir.join(LINKS);
-        let mut detached = BTreeSet::new();
+        let mut pins = Vec::new();
         for entry in fs::read_dir(&dir).map_err(DatapathError::file(&dir))? {
             let path = entry.map_err(DatapathError::file(&dir))?.path();
-            let name = path.file_name().and_then(|name| name.to_str());
-            let parts = name.and_then(|name| {
-                let (kind, index) = name.split_once('@')?;
-                Some((kind, index.parse().ok()?))
-            });
-            if let Some((_, index)) = parts.filter(|(kind, index)| goes(kind, *index)) {
+            if let Some(name) = path.file_name().and_then(|name| name.to_str())
+                && let Some((kind, index)) = name.split_once('@')
+                && let Ok(index) = index.parse()
+            {
+                pins.push((kind.to_owned(), index, path));
+            }
+        }
+        Ok(pins)
+    }
+
+    /// Takes programs away by the kind and the interface of their pins; gives the interfaces.
+    pub(super) fn detach_where(&self, goes: impl Fn(&str, u32) -> bool) -> Result<BTreeSet<u32>> {
+        let mut detached = BTreeSet::new();
+        for (kind, index, path) in self.interface_pins()? {
+            if goes(&kind, index) {
                 unpin::link(&path)?;
                 detached.insert(index);
             }

@@ -8,12 +8,14 @@
 mod conntrack;
 mod destroy;
 mod events;
+mod fib;
 mod mac;
 mod neighbour;
 mod prefixes;
 mod route;
 mod routes;
 mod snapshot;
+mod topology;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -120,7 +122,7 @@ impl Network {
         Events::open()
     }
 
-    /// All links and addresses.
+    /// All links and addresses, except the Service addresses that kube-proxy puts on `kube-ipvs0`.
     ///
     /// A change in the middle of it may show in one and not in the other; it also
     /// causes an event, after which the next snapshot is right.
@@ -131,10 +133,8 @@ impl Network {
         let links = self.links().await?;
         let _turn = self.listing.lock().await;
         let addresses = collect("addresses", self.handle.address().get().execute()).await?;
-        Ok(Snapshot {
-            links,
-            addresses: addresses.iter().filter_map(Address::from_message).collect(),
-        })
+        let addresses = addresses.iter().filter_map(Address::from_message).collect();
+        Ok(Snapshot { links, addresses }.without_ipvs_addresses())
     }
 
     /// All links, by index.

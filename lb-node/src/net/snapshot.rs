@@ -11,8 +11,8 @@ use ipnet::IpNet;
 use rtnetlink::packet_route::{
     address::{AddressAttribute, AddressFlags, AddressMessage, AddressScope},
     link::{
-        InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkLayerType, LinkMessage, LinkXdp,
-        XdpAttached,
+        InfoData, InfoKind, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkLayerType,
+        LinkMessage, LinkXdp, XdpAttached,
     },
 };
 
@@ -64,6 +64,8 @@ pub struct Link {
     pub to_pod: bool,
     /// What leaves by it waits in a queue, whose order or rate somebody may count on.
     pub queue: bool,
+    /// A VXLAN device that neither learns nor has a default remote: its peers are configured one by one.
+    pub static_vxlan: bool,
 }
 
 /// What `nat` flows shall come from.
@@ -99,6 +101,16 @@ pub enum LinkKind {
     Tunnel,
     /// Has its own routes, for the interfaces that are its ports.
     Vrf,
+    /// A Linux bridge.
+    Bridge,
+    /// Holds addresses and carries no traffic: dummy, ifb.
+    Dummy,
+    /// A tun, tap or netkit device: a process, virtual machine or pod is at the other end.
+    Guest,
+    /// Any other tunnel with an Ethernet header: gretap, ERSPAN.
+    OtherTunnel,
+    /// A virtual interface on top of others: VLAN, macvlan, ipvlan, team, MACsec.
+    Stacked,
 }
 
 /// One address of an interface.
@@ -313,6 +325,7 @@ impl From<LinkMessage> for Link {
                 LinkAttribute::Controller(index) if index != 0 => link.master = Some(index),
                 LinkAttribute::LinkInfo(infos) => {
                     link.kind = LinkKind::of(&infos);
+                    link.static_vxlan = infos.iter().any(is_static_vxlan);
                 }
                 LinkAttribute::Xdp(facts) => link.xdp = facts.iter().any(is_occupied),
                 LinkAttribute::CarrierChanges(count) => link.carrier_changes = count,
@@ -325,6 +338,18 @@ impl From<LinkMessage> for Link {
         link.to_pod = elsewhere && link.kind == LinkKind::Veth;
         link
     }
+}
+
+fn is_static_vxlan(info: &LinkInfo) -> bool {
+    let LinkInfo::Data(InfoData::Vxlan(settings)) = info else {
+        return false;
+    };
+    !settings.iter().any(|setting| {
+        matches!(
+            setting,
+            InfoVxlan::Learning(true) | InfoVxlan::Group(_) | InfoVxlan::Group6(_)
+        )
+    })
 }
 
 /// Whether a program runs in the driver or in the receive path; one in the card leaves room.
@@ -346,6 +371,19 @@ impl LinkKind {
             Some(InfoKind::Bond) => Self::Bond,
             Some(InfoKind::Vxlan | InfoKind::Geneve) => Self::Tunnel,
             Some(InfoKind::Vrf) => Self::Vrf,
+            Some(InfoKind::Bridge) => Self::Bridge,
+            Some(InfoKind::Dummy | InfoKind::Ifb) => Self::Dummy,
+            Some(InfoKind::Tun | InfoKind::Netkit) => Self::Guest,
+            Some(InfoKind::GreTap | InfoKind::GreTap6 | InfoKind::ErSpan | InfoKind::Ip6ErSpan) => {
+                Self::OtherTunnel
+            }
+            Some(
+                InfoKind::Vlan
+                | InfoKind::MacVlan
+                | InfoKind::IpVlan
+                | InfoKind::Team
+                | InfoKind::MacSec,
+            ) => Self::Stacked,
             _ => Self::Other,
         }
     }

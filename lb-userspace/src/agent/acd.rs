@@ -145,7 +145,7 @@ impl Acd {
         links: &Links,
         nodes: impl FnOnce() -> BTreeMap<IpAddr, String>,
     ) -> Claims {
-        let everywhere = links.attached();
+        let everywhere = links.client_facing();
         self.clear.retain(|ip, _| there.contains(ip));
         for ip in known.copied().chain(self.hosts.iter().copied()) {
             self.clear.entry(ip).or_default().extend(&everywhere);

@@ -1,21 +1,25 @@
 //! Where XDP runs on an interface that it would not do on, whatever the driver can.
 
+use super::discovery::Role;
 use crate::{
     datapath::{AttachMode, DatapathError},
-    net::LinkKind,
+    net::{Link, LinkKind},
 };
 
-/// The mode for an interface of this kind, of which the operator asks for `asked`.
+/// Returns the mode for an interface, given that the operator has `asked` for one. `native` applies to
+/// network cards, and to an uplink that stands for cards.
 ///
 /// # Errors
-/// [`DatapathError::NoNativeXdp`] for what could be attached natively and would serve
-/// nobody.
-pub(super) fn of(
-    asked: AttachMode,
-    name: &str,
-    kind: LinkKind,
-) -> Result<AttachMode, DatapathError> {
-    match (asked, kind) {
+/// [`DatapathError::NoNativeXdp`] for a bond, where native XDP would attach and see no packet.
+pub(super) fn of(asked: AttachMode, link: &Link, role: Role) -> Result<AttachMode, DatapathError> {
+    let name = &link.name;
+    let is_card = matches!(link.kind, LinkKind::Other | LinkKind::Veth);
+    let asked = match asked {
+        _ if link.is_tunnel() => AttachMode::Generic,
+        AttachMode::Native if !is_card && role != Role::Uplink => AttachMode::Auto,
+        asked => asked,
+    };
+    match (asked, link.kind) {
         // Containers' hosts, such as those of kind and k3d.
         (AttachMode::Auto, LinkKind::Veth) => tracing::info!(
             "{name} is a virtual cable (veth): using generic XDP, because the other end may send \
@@ -39,11 +43,32 @@ pub(super) fn of(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::net::Mac;
+
+    fn link(kind: LinkKind) -> Link {
+        Link {
+            name: "bond0".to_owned(),
+            mac: Some(Mac([2, 0, 0, 0, 0, 1])),
+            kind,
+            ..Link::default()
+        }
+    }
+
+    #[test]
+    fn native_is_not_required_of_tunnels_or_of_discovered_virtual_interfaces() {
+        use AttachMode::{Auto, Generic, Native};
+        let native = |kind, role| of(Native, &link(kind), role).unwrap();
+        assert_eq!(native(LinkKind::Tunnel, Role::Uplink), Generic);
+        assert_eq!(native(LinkKind::OtherTunnel, Role::Backends), Generic);
+        assert_eq!(native(LinkKind::Bond, Role::Backends), Generic);
+        assert_eq!(native(LinkKind::Stacked, Role::Subnet), Auto);
+        assert_eq!(native(LinkKind::Other, Role::Backends), Native);
+    }
 
     #[test]
     fn cables_and_bonds_take_generic_xdp_unless_native_is_asked_for_which_a_bond_refuses() {
         use AttachMode::{Auto, Generic, Native};
-        let of = |asked, kind| of(asked, "bond0", kind);
+        let of = |asked, kind| of(asked, &link(kind), Role::Uplink);
         for kind in [
             LinkKind::Other,
             LinkKind::Veth,
@@ -53,7 +78,6 @@ mod tests {
             assert_eq!(of(Generic, kind).unwrap(), Generic);
         }
         assert_eq!(of(Auto, LinkKind::Other).unwrap(), Auto);
-        assert_eq!(of(Auto, LinkKind::Tunnel).unwrap(), Auto);
         assert_eq!(of(Auto, LinkKind::Veth).unwrap(), Generic);
         assert_eq!(of(Auto, LinkKind::Bond).unwrap(), Generic);
         assert_eq!(of(Native, LinkKind::Other).unwrap(), Native);

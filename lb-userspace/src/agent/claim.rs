@@ -311,7 +311,7 @@ impl State {
             return;
         };
         let claims = &self.ownership.claims;
-        let attached = self.links.attached();
+        let attached = self.links.client_facing();
         let announced = assignment.addresses.iter().filter_map(|(name, addresses)| {
             let claimed: Vec<_> = addresses.iter().filter_map(|ip| claims.get(ip)).collect();
             let on: BTreeSet<u32> = claimed.iter().copied().flatten().copied().collect();

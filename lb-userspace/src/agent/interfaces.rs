@@ -1,14 +1,13 @@
 //! Which interfaces `--interface` means.
 
-use std::{
-    fmt,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr},
-    str::FromStr,
-};
+use std::{fmt, str::FromStr};
 
 use glob::Pattern;
 
-use crate::net::{Link, Network, RouteKind, Snapshot};
+use crate::net::{Link, Snapshot};
+
+/// The value of `--interface` that adds the discovered interfaces to the named ones.
+const AUTO: &str = "auto";
 
 /// One interface by its name, or all whose names match a pattern, also those that come
 /// later.
@@ -21,7 +20,7 @@ pub struct Interfaces {
 impl Interfaces {
     /// The name, where it is one and no pattern.
     pub(super) fn name(&self) -> Option<&str> {
-        self.pattern.is_none().then_some(&self.text)
+        (self.pattern.is_none() && self.text != AUTO).then_some(&self.text)
     }
 
     /// Whether the interface is meant. A pattern means Ethernet interfaces that can stand
@@ -37,34 +36,18 @@ impl Interfaces {
     }
 }
 
-/// Addresses that are nobody's (RFC 5737, RFC 3849): what leads there leads everywhere.
-const ANYWHERE: [IpAddr; 2] = [
-    IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
-    IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
-];
+/// Whether the agent discovers interfaces: without `--interface`, or with `--interface auto`.
+pub(super) fn is_auto(wanted: &[Interfaces]) -> bool {
+    wanted.is_empty() || wanted.iter().any(|interfaces| interfaces.text == AUTO)
+}
 
-/// The interface that the default route leaves by, of IPv4 rather than of IPv6.
-///
-/// # Errors
-/// Where there is none: which interface clients come in by nobody but the operator knows then.
-pub(super) async fn by_default(
-    network: &Network,
-    snapshot: &Snapshot,
-) -> anyhow::Result<Interfaces> {
-    for anywhere in ANYWHERE {
-        let route = network.route_to(anywhere).await?;
-        let link = route.egress.and_then(|it| snapshot.links.get(&it));
-        if let (Some(link), RouteKind::Unicast, Some(_)) = (link, route.kind, route.gateway) {
-            tracing::info!("on {}, the interface of the default route", link.name);
-            return Ok(Interfaces {
-                text: link.name.clone(),
-                pattern: None,
-            });
-        }
+/// Returns the arguments that add an interface and keep all those in use. The first `--interface` turns
+/// discovery off, so it must come with `auto`.
+pub(super) fn arguments_to_add(wanted: &[Interfaces], name: &str) -> String {
+    match wanted {
+        [] => format!("--interface {name} --interface {AUTO}"),
+        _ => format!("--interface {name}"),
     }
-    anyhow::bail!(
-        "there is no default route; name the interface that clients reach with --interface"
-    )
 }
 
 /// The interfaces that are there and that any of these mean, by index.

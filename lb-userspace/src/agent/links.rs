@@ -1,10 +1,20 @@
 //! The interfaces of this machine, and which of them the programs are attached to.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
-use super::{Options, attach_mode, interfaces};
+use ipnet::IpNet;
+
+use super::{
+    Options, attach_mode,
+    discovery::{Discovery, Evidence, Role},
+    interfaces::Interfaces,
+};
 use crate::{
-    datapath::{Attachment, Datapath},
+    datapath::{Attachment, Datapath, DatapathError},
+    desired::{Family, Snat, Surroundings},
     net::{Link, LinkKind, Snapshot},
 };
 
@@ -17,6 +27,20 @@ pub(super) struct Links {
     pub(super) attachments: BTreeMap<String, Attachment>,
     /// Those that are wanted by name and are not there.
     pub(super) missing: Vec<String>,
+    pub(super) discovery: Discovery,
+    /// The interfaces to attach to, by index.
+    roles: BTreeMap<u32, Role>,
+    /// The subnets of those interfaces, except those of pod overlays.
+    subnets: Vec<(u32, IpNet)>,
+    /// SNAT addresses for interfaces that have no address of their own: the source of their routes.
+    sources: BTreeMap<(u32, Family), IpAddr>,
+}
+
+/// An interface that could not be attached to.
+pub(super) struct Failure {
+    pub(super) text: String,
+    /// Whether a starting agent must exit. It must not for an interface that it has merely discovered.
+    pub(super) is_fatal: bool,
 }
 
 impl Links {
@@ -25,14 +49,132 @@ impl Links {
         self.attachments.values().map(|it| it.ifindex).collect()
     }
 
+    /// Returns the interfaces to attach to, whether or not that has succeeded.
+    pub(super) fn selected(&self) -> impl Iterator<Item = u32> {
+        self.roles.keys().copied()
+    }
+
+    /// Whether clients can be behind a selected interface.
+    pub(super) fn faces_clients(&self, index: u32) -> bool {
+        self.roles.get(&index) >= Some(&Role::Subnet)
+    }
+
+    /// Returns the attached interfaces that clients can be behind.
+    pub(super) fn client_facing(&self) -> BTreeSet<u32> {
+        let mut attached = self.attached();
+        attached.retain(|index| self.faces_clients(*index));
+        attached
+    }
+
+    /// Returns the client-facing ones of `interfaces`, uplinks first: BGP takes its router ID from the
+    /// first, and that must not change when another interface is discovered.
+    pub(super) fn uplinks_first(&self, interfaces: &BTreeSet<u32>) -> Vec<u32> {
+        let mut ordered: Vec<u32> = interfaces.iter().copied().collect();
+        ordered.retain(|index| self.faces_clients(*index));
+        ordered.sort_by_key(|index| self.roles.get(index) != Some(&Role::Uplink));
+        ordered
+    }
+
+    /// Returns the attached interfaces on which an address may be announced, by name and index.
+    pub(super) fn announcing(&self, ip: IpAddr) -> impl Iterator<Item = (&str, u32)> {
+        let takes_all = |index| self.roles.get(&index) >= Some(&Role::Advertised);
+        let is_covered = self.on_link(ip).any(takes_all);
+        let attachments = self.attachments.values();
+        attachments
+            .map(|attachment| (attachment.interface.as_str(), attachment.ifindex))
+            .filter(move |(_, index)| {
+                takes_all(*index) || !is_covered && self.on_link(ip).any(|other| other == *index)
+            })
+    }
+
+    /// Returns those of the `announcing` interfaces of which one must be up for an address to be served.
+    /// If a discovered interface has the address in its subnet, the uplink is no substitute.
+    pub(super) fn essential(&self, ip: IpAddr, mut announcing: BTreeSet<u32>) -> BTreeSet<u32> {
+        let is_discovered = |index: &u32| self.roles.get(index) < Some(&Role::Uplink);
+        if announcing.iter().any(is_discovered) {
+            let on_link: BTreeSet<u32> = self.on_link(ip).collect();
+            if !on_link.is_disjoint(&announcing) {
+                announcing.retain(|index| on_link.contains(index));
+            }
+        }
+        announcing
+    }
+
+    fn on_link(&self, ip: IpAddr) -> impl Iterator<Item = u32> {
+        let subnets = self.subnets.iter();
+        subnets.filter_map(move |(index, subnet)| subnet.contains(&ip).then_some(*index))
+    }
+
+    /// Decides which interfaces to attach to.
+    pub(super) fn select(
+        &mut self,
+        wanted: &[Interfaces],
+        snapshot: &Snapshot,
+        evidence: &Evidence<'_>,
+    ) {
+        self.roles = self.discovery.select(wanted, snapshot, evidence);
+        let is_overlay = |index: &u32| {
+            snapshot
+                .links
+                .get(index)
+                .is_some_and(|link| link.static_vxlan)
+        };
+        self.subnets = self
+            .selected()
+            .filter(|index| self.faces_clients(*index) || !is_overlay(index))
+            .flat_map(|index| snapshot.subnets(index).map(move |subnet| (index, subnet)))
+            .collect();
+        self.sources.retain(|(index, _), source| {
+            self.roles.contains_key(index) && snapshot.has_address(*source)
+        });
+        for route in evidence.backends.groups.iter().map(|group| &group.route) {
+            if let Some((index, source)) = route.egress.zip(route.preferred_source) {
+                self.note_source(index, source, snapshot);
+            }
+        }
+
+        let named = wanted.iter().filter_map(Interfaces::name);
+        let mut missing = Vec::new();
+        for name in named.chain(self.discovery.missing_default()) {
+            if let Err(error) = snapshot.link_named(name) {
+                if !self.missing.iter().any(|known| known == name) {
+                    tracing::warn!("{error}; waiting for {name} to appear");
+                }
+                missing.push(name.to_owned());
+            }
+        }
+        self.missing = missing;
+    }
+
+    /// Records a possible SNAT address for an interface, if it is a global address of the host.
+    pub(super) fn note_source(&mut self, index: u32, source: IpAddr, snapshot: &Snapshot) {
+        let mut addresses = snapshot.addresses.iter();
+        if addresses.any(|address| address.addr == source && address.global) {
+            self.sources.insert((index, Family::of(source)), source);
+        }
+    }
+
+    /// Gives interfaces without an address of their own the SNAT address that the kernel would use.
+    pub(super) fn add_sources(&self, surroundings: &mut Surroundings, options: &Options) {
+        for (&(index, family), &source) in &self.sources {
+            if let Some(device) = surroundings.devices.get_mut(&index) {
+                let snat = match family {
+                    Family::V4 => &mut device.snat_v4,
+                    Family::V6 => &mut device.snat_v6,
+                };
+                snat.get_or_insert_with(|| Snat::shared(source, options.snat.ports.clone()));
+            }
+        }
+    }
+
     /// Takes over what is there now; gives what was there before.
     pub(super) fn follow(&mut self, snapshot: &Snapshot) -> BTreeMap<u32, Link> {
         std::mem::replace(&mut self.all, snapshot.links.clone())
     }
 
-    /// Whether an attached interface has its carrier again, after a time without.
+    /// Whether a client-facing interface has its carrier again, after a time without.
     pub(super) fn has_regained(&self, before: &BTreeMap<u32, Link>) -> bool {
-        let mut attached = self.attachments.values().map(|it| it.ifindex);
+        let mut attached = self.client_facing().into_iter();
         attached.any(|index| match (before.get(&index), self.all.get(&index)) {
             (Some(before), Some(now)) => {
                 now.carrier && now.carrier_changes != before.carrier_changes
@@ -56,60 +198,96 @@ impl Links {
         self.attachments.len() < before
     }
 
-    /// Attaches to the interfaces that exist and are not attached yet, and lets go of
-    /// the others. Gives what failed, interface by interface.
+    /// Attaches to the selected interfaces that are not attached yet, and detaches from all others.
     pub(super) fn attach(
         &mut self,
         options: &Options,
         datapath: &mut Datapath,
         snapshot: &Snapshot,
-    ) -> Vec<String> {
+    ) -> Vec<Failure> {
         let mut failures = Vec::new();
-        let present: BTreeMap<String, u32> = interfaces::present(&options.interfaces, snapshot)
-            .map(|link| (link.name.clone(), link.index))
-            .collect();
-        let named = options.interfaces.iter().filter_map(|it| it.name());
-        let missing = named.filter(|name| !present.contains_key(*name));
-        self.missing = missing.map(str::to_owned).collect();
-        self.attachments.retain(|name, it| {
-            let same = present.get(name) == Some(&it.ifindex);
-            if !same {
-                tracing::warn!("interface {name} is gone; waiting for it to return");
+        self.attachments.retain(|name, attachment| {
+            let link = snapshot.links.get(&attachment.ifindex);
+            let exists = link.is_some_and(|link| link.name == *name);
+            if !exists {
+                tracing::warn!("interface {name} is gone");
             }
-            same
+            exists && self.roles.contains_key(&attachment.ifindex)
         });
-        match datapath.detach_others(&present.values().copied().collect()) {
+        match datapath.detach_others(&self.selected().collect()) {
             Ok(detached) => {
-                for index in detached {
-                    if let Some(link) = snapshot.links.get(&index) {
-                        let name = &link.name;
-                        tracing::info!("detached from {name}: no --interface names it");
-                    }
+                for link in detached
+                    .iter()
+                    .filter_map(|index| snapshot.links.get(index))
+                {
+                    tracing::info!("detached from {}: no --interface names it", link.name);
                 }
             }
-            Err(error) => failures.push(error.to_string()),
+            Err(error) => failures.push(Failure {
+                text: error.to_string(),
+                is_fatal: true,
+            }),
         }
-        for (name, index) in present {
-            if self.attachments.contains_key(&name) {
+        // Backends' interfaces come first: replies must be translated from the first request on.
+        let mut selected: Vec<u32> = self.selected().collect();
+        selected.sort_by_key(|index| self.roles.get(index).copied());
+        for link in selected
+            .iter()
+            .filter_map(|index| snapshot.links.get(index))
+        {
+            if self.attachments.contains_key(&link.name) {
                 continue;
             }
-            let link = snapshot.links.get(&index);
-            let kind = link.map_or(LinkKind::Other, |it| it.kind);
-            let ethernet = link.is_none_or(|it| it.mac.is_some());
-            let mode = match attach_mode::of(options.attach, &name, kind) {
-                Ok(mode) => ethernet.then_some(mode),
-                Err(error) => {
-                    failures.push(error.to_string());
-                    continue;
-                }
-            };
-            match datapath.attach(&name, index, mode) {
-                Ok(attachment) => {
-                    self.attachments.insert(name, attachment);
-                }
-                Err(error) => failures.push(error.to_string()),
+            let mut outcome = self.attach_one(options, datapath, link);
+            if matches!(outcome, Err(DatapathError::Occupied { .. })) && !link.xdp {
+                outcome = self.attach_below(options, datapath, link, snapshot);
             }
+            failures.extend(outcome.err().map(|error| Failure {
+                text: error.to_string(),
+                is_fatal: self.roles.get(&link.index) == Some(&Role::Uplink),
+            }));
         }
         failures
+    }
+
+    fn attach_one(
+        &mut self,
+        options: &Options,
+        datapath: &mut Datapath,
+        link: &Link,
+    ) -> Result<(), DatapathError> {
+        let role = self.roles.get(&link.index).copied();
+        let mode = attach_mode::of(options.attach, link, role.unwrap_or(Role::Backends))?;
+        let attachment = datapath.attach(&link.name, link.index, link.mac.map(|_| mode))?;
+        self.attachments.insert(link.name.clone(), attachment);
+        Ok(())
+    }
+
+    /// Attaches to an interface below a tunnel, VLAN or bridge that Naru is attached to. The kernel refuses
+    /// XDP while an upper device has a program, so that one is removed for a moment. No packet is lost:
+    /// generic XDP leaves all rewriting to the TC programs, which stay.
+    fn attach_below(
+        &mut self,
+        options: &Options,
+        datapath: &mut Datapath,
+        link: &Link,
+        snapshot: &Snapshot,
+    ) -> Result<(), DatapathError> {
+        let mut lifted = Vec::new();
+        for upper in self
+            .selected()
+            .filter_map(|index| snapshot.links.get(&index))
+        {
+            let is_card = matches!(upper.kind, LinkKind::Other | LinkKind::Veth);
+            if !is_card && datapath.detach_generic_xdp(upper.index)? {
+                lifted.push(upper);
+            }
+        }
+        let mut outcome = self.attach_one(options, datapath, link);
+        for upper in lifted {
+            self.attachments.remove(&upper.name);
+            outcome = outcome.and(self.attach_one(options, datapath, upper));
+        }
+        outcome
     }
 }

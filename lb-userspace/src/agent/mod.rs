@@ -5,9 +5,12 @@
 
 mod acd;
 mod addresses;
+mod attach;
 mod attach_mode;
+mod backend_routes;
 mod claim;
 mod cluster;
+mod discovery;
 mod drain;
 mod health;
 mod health_ports;
@@ -77,8 +80,8 @@ const CALM: Duration = Duration::from_millis(200);
 pub struct Options {
     /// Where services come from.
     pub source: Source,
-    /// The interfaces that traffic for the VIPs comes in by and goes out by; none: that of the
-    /// default route.
+    /// The interfaces that traffic for the VIPs comes in by and goes out by; none: the agent
+    /// discovers them.
     pub interfaces: Vec<Interfaces>,
     /// How to attach to them.
     pub attach: AttachMode,
@@ -124,25 +127,12 @@ pub struct Options {
 /// # Errors
 /// Where it cannot start: privileges, kernel, interfaces, or an invalid source while
 /// nothing is in force yet. Once it runs, errors are logged and shown in `naru status`.
-pub async fn run(mut options: Options, object: &[u8]) -> anyhow::Result<()> {
+pub async fn run(options: Options, object: &[u8]) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate()).context("SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("SIGINT")?;
     let mut hangup = signal(SignalKind::hangup()).context("SIGHUP")?;
     datapath::preflight(&options.datapath.pin_dir)?;
     let network = Network::open()?;
-    let snapshot = network.snapshot().await?;
-    if options.interfaces.is_empty() {
-        options.interfaces = vec![interfaces::by_default(&network, &snapshot).await?];
-    }
-    for name in options.interfaces.iter().filter_map(|it| it.name()) {
-        let link = snapshot
-            .link_named(name)
-            .context("name existing interfaces with --interface")?;
-        anyhow::ensure!(
-            !link.loopback,
-            "{name} is the loopback; name the interface that clients reach with --interface"
-        );
-    }
     let run_dir = RunDir::lock(&options.run_dir)?;
     let reload = Arc::new(Notify::new());
     let source = options.source.clone();
@@ -153,7 +143,7 @@ pub async fn run(mut options: Options, object: &[u8]) -> anyhow::Result<()> {
         _ = terminate.recv() => return Ok(()),
         _ = interrupt.recv() => return Ok(()),
     };
-    let ready = preflight::check(&options, &snapshot, &first).await?;
+    let ready = preflight::check(&options, &network, &first).await?;
     let pins = options.datapath.pin_dir.clone();
     let is_new = !datapath::is_attached(&pins);
     let mut datapath = Datapath::open(object, options.datapath.clone())?;

@@ -160,7 +160,7 @@ impl Ownership {
             if nodes.values().any(|it| it.addresses.contains(&ip)) {
                 continue;
             }
-            let interfaces = ballot.interfaces_for(subjects.get(&ip));
+            let interfaces = ballot.interfaces_for(ip, subjects.get(&ip));
             if options.snat.addresses.contains(&ip) {
                 elected.claims.insert(ip, interfaces);
                 continue;
@@ -262,7 +262,8 @@ impl Ownership {
         let unserved = subjects.iter().filter(|(ip, subject)| {
             let cluster = subject.policy == TrafficPolicy::Cluster;
             let eligible = subject.is_usable() && (cluster || subject.is_on(me));
-            let mut interfaces = ballot.interfaces_for(Some(subject)).into_iter();
+            let interfaces = ballot.interfaces_for(**ip, Some(subject));
+            let mut interfaces = ballot.links.essential(**ip, interfaces).into_iter();
             let carried = interfaces.any(|it| Carries::of(**ip, it, links) == Carries::Now);
             eligible && !(carried && self.serves(**ip))
         });
@@ -328,7 +329,7 @@ impl<'a> Ballot<'a> {
     }
 
     /// The attached interfaces on which an address is announced.
-    fn interfaces_for(&self, subject: Option<&Subject<'_>>) -> BTreeSet<u32> {
+    fn interfaces_for(&self, ip: IpAddr, subject: Option<&Subject<'_>>) -> BTreeSet<u32> {
         let node = self
             .assigned
             .and_then(|it| it.nodes.get(&self.options.node));
@@ -336,10 +337,9 @@ impl<'a> Ballot<'a> {
         let announced = |interface: &str| {
             subject.is_none_or(|subject| subject.advertised.on_interface(labels, interface))
         };
-        let attached = self.links.attachments.values();
-        attached
-            .filter(|it| announced(&it.interface))
-            .map(|it| it.ifindex)
+        self.links
+            .announcing(ip)
+            .filter_map(|(name, index)| announced(name).then_some(index))
             .collect()
     }
 }

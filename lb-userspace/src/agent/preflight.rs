@@ -12,7 +12,7 @@ use crate::{
     http,
     membership::{self, Key},
     metrics,
-    net::Snapshot,
+    net::{Link, Network, Snapshot},
     source::{Outcome, Rejected},
 };
 
@@ -32,14 +32,22 @@ pub(super) struct Ready {
 /// Each names the object, the cause and the remedy.
 pub(super) async fn check(
     options: &Options,
-    snapshot: &Snapshot,
+    network: &Network,
     first: &Outcome,
 ) -> anyhow::Result<Ready> {
+    let snapshot = &network.snapshot().await?;
+    let uplinks = uplinks(options, snapshot, network).await?;
+    if let Some(link) = uplinks.iter().find(|link| link.loopback) {
+        anyhow::bail!(
+            "{} is the loopback; name the interface that clients reach with --interface",
+            link.name
+        );
+    }
     if !datapath::is_attached(&options.datapath.pin_dir) {
         if let Err(rejected) = first {
             return Err(refused(rejected));
         }
-        if let Some(link) = interfaces::present(&options.interfaces, snapshot).find(|it| it.xdp) {
+        if let Some(link) = uplinks.iter().find(|link| link.xdp) {
             let interface = link.name.clone();
             return Err(DatapathError::Occupied { interface }.into());
         }
@@ -59,7 +67,7 @@ pub(super) async fn check(
             );
         }
     }
-    let gossip = gossip(options, snapshot, first)?;
+    let gossip = gossip(options, snapshot, &uplinks, first)?;
     let metrics = match options.metrics {
         Some(address) => Some(metrics::listen(address).await?),
         None => None,
@@ -83,6 +91,7 @@ pub(super) fn refused(rejected: &Rejected) -> anyhow::Error {
 fn gossip(
     options: &Options,
     snapshot: &Snapshot,
+    uplinks: &[&Link],
     first: &Outcome,
 ) -> anyhow::Result<Option<membership::Options>> {
     let Some(gossip) = &options.gossip else {
@@ -97,8 +106,8 @@ fn gossip(
     let ip = gossip
         .address
         .or_else(own)
-        .or_else(|| first_address(options, snapshot))
-        .context("no interface has an address to gossip from; give --gossip-address")?;
+        .or_else(|| first_address(snapshot, uplinks))
+        .context("cannot tell which address to gossip from; give --gossip-address")?;
     let gossip = membership::Options {
         node: options.node.clone(),
         address: SocketAddr::new(ip, gossip.port),
@@ -110,12 +119,42 @@ fn gossip(
     Ok(Some(gossip))
 }
 
-/// An address of the first interface by name that has any.
-fn first_address(options: &Options, snapshot: &Snapshot) -> Option<IpAddr> {
-    let mut links: Vec<_> = interfaces::present(&options.interfaces, snapshot).collect();
-    links.sort_by_key(|it| &it.name);
-    links.iter().find_map(|it| {
-        let v4 = snapshot.first_global(it.index, false);
-        v4.or_else(|| snapshot.first_global(it.index, true))
-    })
+/// Returns the default route's interfaces, unless discovery is off, and then the named ones by name.
+/// Pod overlays are left out if there are others.
+async fn uplinks<'a>(
+    options: &'a Options,
+    snapshot: &'a Snapshot,
+    network: &Network,
+) -> anyhow::Result<Vec<&'a Link>> {
+    let mut links = Vec::new();
+    if interfaces::is_auto(&options.interfaces) {
+        let defaults = network.default_interfaces().await?;
+        links.extend(
+            defaults
+                .iter()
+                .filter_map(|index| snapshot.links.get(index)),
+        );
+        links.retain(|link: &&Link| !link.is_host_only());
+    }
+    let mut named: Vec<_> = interfaces::present(&options.interfaces, snapshot).collect();
+    named.retain(|link| options.interfaces.len() == 1 || !snapshot.is_pod_overlay(link));
+    named.sort_by_key(|link| &link.name);
+    links.extend(named);
+    Ok(links)
+}
+
+/// Returns an address of the first uplink that has one. Without an uplink, the host must have a single
+/// card with an address, since a guess among several would stay wrong until the next restart.
+fn first_address(snapshot: &Snapshot, uplinks: &[&Link]) -> Option<IpAddr> {
+    let address_of = |link: &Link| {
+        let v4 = snapshot.first_global(link.index, false);
+        v4.or_else(|| snapshot.first_global(link.index, true))
+    };
+    if !uplinks.is_empty() {
+        return uplinks.iter().copied().find_map(address_of);
+    }
+    let links = snapshot.links.values();
+    let cards = links.filter(|link| !link.is_tunnel() && snapshot.leads_off_host(link, false));
+    let mut addresses = cards.filter_map(address_of);
+    addresses.next().filter(|_| addresses.next().is_none())
 }

@@ -41,7 +41,7 @@ pub(super) struct Subject<'a> {
     /// None before the first valid source.
     assigned: Option<&'a Desired>,
     datapath: &'a mut Datapath,
-    /// The attached interfaces, by index and hardware address.
+    /// The client-facing interfaces, by index and hardware address.
     interfaces: Vec<(u32, [u8; 6])>,
 }
 
@@ -121,7 +121,7 @@ impl<'a> Subject<'a> {
         in_force: &InForce,
     ) -> Self {
         let devices = &in_force.image.devices;
-        let attached = links.attachments.values().map(|it| it.ifindex);
+        let attached = links.client_facing().into_iter();
         let interfaces = attached.filter_map(|it| Some((it, devices.get(&it)?.mac)));
         Self {
             assigned,
@@ -154,7 +154,8 @@ impl<'a> Subject<'a> {
 
     /// Whether one of these packets reaches a backend, by whatever interface.
     fn check(&mut self, packets: &[(Frontend, SocketAddr)]) -> Result<(), String> {
-        let mut reason = "no service has it, or Naru is attached to no interface".to_owned();
+        let mut reason =
+            "no service has it, or Naru is attached to no interface with clients".to_owned();
         for &(frontend, client) in packets {
             for &(ifindex, mac) in &self.interfaces {
                 let probe = Probe {

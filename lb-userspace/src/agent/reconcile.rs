@@ -7,7 +7,7 @@ use std::{
 
 use lb_common::AddressUse;
 
-use super::{drain, interfaces, leases, prefixes, preflight::refused, state::State, stranded};
+use super::{drain, leases, links, prefixes, preflight::refused, state::State, stranded};
 use crate::{
     datapath::heap,
     desired::{Desired, Learned, Service, Surroundings},
@@ -41,17 +41,16 @@ impl State {
             Err(rejected) if inherited => self.wanted.refuse(&rejected.problems, INHERITED),
             Err(rejected) => return Err(refused(&rejected)),
         }
-        // Filled before the programs are attached; whether they can redirect is known
-        // only afterwards.
-        let present = interfaces::present(&self.options.interfaces, &snapshot);
-        let interfaces = present.map(|link| (link.index, false)).collect();
+        let interfaces = self.select_first_interfaces(&snapshot).await?;
         if let Err(error) = self.put_in_force(&snapshot, &interfaces).await {
             if !inherited {
                 return Err(error);
             }
             self.warnings.fail(format!("{error:#}"));
         }
-        let failures = self.attach(&snapshot);
+        let failures = self.attach(&snapshot).into_iter();
+        let failures = failures.filter_map(|failure| failure.is_fatal.then_some(failure.text));
+        let failures: Vec<String> = failures.collect();
         anyhow::ensure!(failures.is_empty(), failures.join("\n"));
         self.datapath
             .attach_sockets(self.options.cgroup.as_deref())?;
@@ -187,11 +186,12 @@ impl State {
 
     /// What the source wants, with the addresses that were given, less who is not healthy
     /// or on a lost node, and whom the operator has taken out.
-    pub(super) fn effective(&self) -> Option<Desired> {
+    pub(super) fn effective(&self, attached: &BTreeSet<u32>) -> Option<Desired> {
         let mut desired = self.addresses.assigned()?.clone();
         health::apply(&mut desired, &self.health.ledger);
         self.cluster.without_lost(&mut desired);
         drain::apply(&mut desired, &self.memory.drained);
+        self.exclude_unreachable(&mut desired, attached);
         Some(desired)
     }
 
@@ -240,7 +240,8 @@ impl State {
         let before = std::mem::take(&mut self.warnings.failures);
         if let Err(error) = self.try_reconcile().await {
             self.warnings.failures.push(format!("{error:#}"));
-            let in_force = self.effective().as_ref() == Some(&self.in_force.desired);
+            let effective = self.effective(&self.links.attached());
+            let in_force = effective.as_ref() == Some(&self.in_force.desired);
             self.wanted.status.current &= in_force;
         }
         if let Some((desired, surroundings)) = self.in_force.fitting() {
@@ -259,8 +260,11 @@ impl State {
         let before = self.links.follow(&snapshot);
         self.acd.follow_links(&before, &self.links.all);
         self.learn_networks(&snapshot);
-        let failures = self.attach(&snapshot);
-        self.warnings.failures.extend(failures);
+        self.select_interfaces(&snapshot).await?;
+        let failures = self.attach(&snapshot).into_iter();
+        self.warnings
+            .failures
+            .extend(failures.map(|failure| failure.text));
         self.follow_pods().await;
         if self.cluster.view.is_deserted() && self.links.has_regained(&before) {
             self.cluster.listen_again();
@@ -300,7 +304,7 @@ impl State {
             .await;
     }
 
-    fn attach(&mut self, snapshot: &Snapshot) -> Vec<String> {
+    fn attach(&mut self, snapshot: &Snapshot) -> Vec<links::Failure> {
         self.links
             .attach(&self.options, &mut self.datapath, snapshot)
     }
@@ -318,13 +322,15 @@ impl State {
         attached: &BTreeMap<u32, bool>,
     ) -> anyhow::Result<()> {
         let surroundings = self.surroundings(snapshot, attached).await?;
-        let links = attached.keys().filter_map(|it| snapshot.links.get(it));
+        let attached: BTreeSet<u32> = attached.keys().copied().collect();
+        let client_facing = self.links.uplinks_first(&attached);
+        let links = client_facing.iter().filter_map(|it| snapshot.links.get(it));
         let least = links.map(|it| it.mtu).min();
         let least = least.filter(|_| self.peers.has_far());
         self.datapath.limit_segments(least);
-        self.routers.addresses = snapshot.reached(attached.keys().copied());
+        self.routers.addresses = snapshot.reached(client_facing.into_iter());
         self.routers.vrfs = snapshot.vrfs();
-        let Some(effective) = self.effective() else {
+        let Some(effective) = self.effective(&attached) else {
             let devices = self
                 .in_force
                 .refresh_devices(&surroundings, &mut self.datapath);
@@ -340,16 +346,14 @@ impl State {
         }
         self.wanted.is_in_force();
         if !(endpoints_alone && self.warnings.puts_off()) {
-            let routes = (&self.network, &mut self.survey.remote);
-            self.warnings
-                .look(
-                    &self.options,
-                    &self.in_force,
-                    &self.cluster,
-                    snapshot,
-                    routes,
-                )
-                .await;
+            let routes = (&self.links, &self.survey.backends);
+            self.warnings.look(
+                &self.options,
+                &self.in_force,
+                &self.cluster,
+                snapshot,
+                routes,
+            );
         }
         Ok(())
     }
@@ -369,6 +373,7 @@ impl State {
         let wanted = self.wanted.desired.as_ref();
         // Frames are handed over, so there must be some.
         let mut lans = indices;
+        lans.retain(|index| self.links.faces_clients(*index));
         for it in self.links.attachments.values().filter(|it| it.ip) {
             lans.remove(&it.ifindex);
         }
@@ -378,6 +383,7 @@ impl State {
             .await?;
         let options = &self.options;
         let mut surroundings = snapshot.surroundings(&options.node, attached, local, &options.snat);
+        self.links.add_sources(&mut surroundings, options);
         let peers = self.peers.addresses();
         surroundings.peers = peers.map(|(name, addr)| (name.clone(), addr)).collect();
         surroundings.tunnels.clone_from(&self.peers.tunnels);

@@ -308,7 +308,7 @@ impl State {
             tracing::info!("{}: {target}", if undo { "taken back" } else { "drained" });
             self.reconcile().await;
             if self.wanted.desired.is_some()
-                && self.effective().as_ref() != Some(&self.in_force.desired)
+                && self.effective(&self.links.attached()).as_ref() != Some(&self.in_force.desired)
             {
                 anyhow::bail!(
                     "saved, but not in force yet: {}",
@@ -339,7 +339,8 @@ impl State {
             .links
             .attachments
             .values()
-            .find(|it| wanted.is_none_or(|name| name == it.interface))
+            .filter(|it| wanted.is_none_or(|name| name == it.interface))
+            .min_by_key(|attachment| !self.links.faces_clients(attachment.ifindex))
             .cloned()
         else {
             let names: Vec<_> = self.links.attachments.keys().map(String::as_str).collect();

@@ -9,6 +9,7 @@ use std::{
     sync::Arc,
 };
 
+use super::backend_routes::BackendRoutes;
 use crate::net::{NetError, Network, Routes, Snapshot};
 
 /// The peers whose link addresses the kernel is to know.
@@ -26,9 +27,11 @@ pub(super) struct Survey {
     snapshot: Option<Arc<Snapshot>>,
     /// The routes to endpoints of which the source does not say where they are.
     pub(super) placed: Routes,
-    /// The routes to backends of other nodes.
-    pub(super) remote: Routes,
-    /// The routes to the other nodes.
+    /// The interfaces of the default routes.
+    defaults: Option<Vec<u32>>,
+    /// The routes to backends that may be on other machines.
+    pub(super) backends: BackendRoutes,
+    /// The routes to the other nodes and to BGP peers.
     pub(super) nodes: Routes,
     /// Those of them whose link addresses it was asked to keep.
     pub(super) kept: Option<Kept>,
@@ -38,6 +41,18 @@ impl Survey {
     /// Links, addresses, routes or rules have changed.
     pub(super) fn forget(&mut self) {
         *self = Self::default();
+    }
+
+    /// Returns the interfaces of the default routes.
+    ///
+    /// # Errors
+    /// Fails if they are not cached and the kernel does not answer.
+    pub(super) async fn defaults(&mut self, network: &Network) -> Result<Vec<u32>, NetError> {
+        let defaults = match self.defaults.take() {
+            Some(cached) => cached,
+            None => network.default_interfaces().await?,
+        };
+        Ok(self.defaults.insert(defaults).clone())
     }
 
     /// The links and addresses.

@@ -20,7 +20,7 @@ impl State {
             return;
         }
         let turn = self.trips.next(&there);
-        let interfaces = self.links.attached();
+        let interfaces = self.links.client_facing();
         // Who cannot be asked for stations is asked again.
         let Ok(stations) = self.network.stations(&interfaces).await else {
             return;
@@ -59,7 +59,10 @@ impl State {
             frontend.filter(|it| it.protocol == Protocol::Tcp && service.is_served() && returns)
         })?;
         let is_client = |client: &IpAddr| Family::of(*client) == Family::of(ip) && *client != ip;
-        let clients = stations.iter().filter(|(_, client, _)| is_client(client));
+        let interfaces: Vec<u32> = self.links.announcing(ip).map(|(_, index)| index).collect();
+        let clients = stations
+            .iter()
+            .filter(|(index, client, _)| interfaces.contains(index) && is_client(client));
         // In turn: a firewall may have something against a single one.
         let count = clients.clone().count().max(1) as u64;
         let turn = (self.trips.rounds % count) as usize;
@@ -78,7 +81,8 @@ impl State {
         let services = self.in_force.desired.services.values();
         let backends = services.flat_map(|it| it.endpoints.keys().copied());
         let backends = backends.collect();
-        self.trips.note(outcomes, &backends, &self.links);
+        self.trips
+            .note(outcomes, &backends, &self.links, &self.options.interfaces);
         let doubted = self.trips.doubts().map(|(ip, _)| ip).collect();
         let dead = self.trips.dead().map(|(ip, _)| ip).collect();
         let of = &mut self.ownership;

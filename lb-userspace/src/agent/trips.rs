@@ -10,8 +10,14 @@ use std::{
 use lb_common::trip::LAST_PORT;
 use tokio::task::JoinHandle;
 
-use super::links::Links;
-use crate::trip::{Outcome, Seen};
+use super::{
+    interfaces::{self, Interfaces},
+    links::Links,
+};
+use crate::{
+    net::LinkKind,
+    trip::{Outcome, Seen},
+};
 
 /// Between rounds of trips.
 const OFTEN: Duration = Duration::from_secs(10);
@@ -131,6 +137,7 @@ impl Trips {
         outcomes: Vec<(IpAddr, Outcome)>,
         backends: &BTreeSet<SocketAddr>,
         links: &Links,
+        wanted: &[Interfaces],
     ) {
         for (ip, _) in &outcomes {
             self.found.entry(*ip).or_default().served = false;
@@ -145,7 +152,7 @@ impl Trips {
                 Outcome::Unknown => {}
                 Outcome::Lost { backend, after, by } => {
                     let lost = found.lost.entry(backend).or_default();
-                    lost.reason = reason((ip, backend), (after, by), links);
+                    lost.reason = reason((ip, backend), (after, by), links, wanted);
                     lost.certain = matches!(after, Seen::LeavingBy(_));
                     if lost.last != self.rounds {
                         lost.last = self.rounds;
@@ -166,6 +173,7 @@ fn reason(
     (ip, backend): (IpAddr, SocketAddr),
     (after, by): (Seen, Option<String>),
     links: &Links,
+    wanted: &[Interfaces],
 ) -> String {
     let by = by.map_or_else(String::new, |by| format!(", by {by}"));
     let lost = format!("clients of {ip} get no answer from backend {backend}");
@@ -185,10 +193,17 @@ fn reason(
             backend.ip()
         ),
         Seen::LeavingBy(index) => {
-            let name = links.all.get(&index).map_or("another", |it| &it.name);
+            // The answer is also seen on the port of a bridge or bond, where attaching would not help.
+            let link = links.all.get(&index);
+            let master = link.and_then(|link| links.all.get(&link.master?));
+            let link = master
+                .filter(|master| master.kind != LinkKind::Vrf)
+                .or(link);
+            let name = link.map_or("another", |link| &link.name);
+            let arguments = interfaces::arguments_to_add(wanted, name);
             format!(
                 "{lost}: its answers leave by interface {name}, which Naru is not attached to; add \
-                 --interface {name}, or correct the routes (`ip rule`, `ip route`)"
+                 {arguments}, or correct the routes (`ip rule`, `ip route`)"
             )
         }
     }

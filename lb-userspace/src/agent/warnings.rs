@@ -10,11 +10,14 @@ use std::{
 
 use lb_common::{Backend, Mode};
 
-use super::{Options, cluster::Cluster, in_force::InForce, interfaces};
+use super::{
+    Options, backend_routes::BackendRoutes, cluster::Cluster, in_force::InForce, interfaces,
+    links::Links,
+};
 use crate::{
     compile::image::MapImage,
     desired::{Desired, Family},
-    net::{Network, Routes, Snapshot, is_local_endpoint},
+    net::{Link, Snapshot, is_local_endpoint},
 };
 
 /// So often it is looked at most for what other endpoints may bring to warn of: that goes over all
@@ -58,13 +61,13 @@ impl Warnings {
     }
 
     /// Looks for what is in the way of traffic, and logs what is new.
-    pub(super) async fn look(
+    pub(super) fn look(
         &mut self,
         options: &Options,
         in_force: &InForce,
         cluster: &Cluster,
         snapshot: &Snapshot,
-        (network, remote): (&Network, &mut Routes),
+        (links, remote): (&Links, &BackendRoutes),
     ) {
         let mut settings = Settings::default();
         let found = find(
@@ -72,10 +75,9 @@ impl Warnings {
             &in_force.image,
             &in_force.desired,
             snapshot,
-            (network, remote),
+            (links, remote),
             |node| cluster.is_settled().then(|| cluster.has_met(node)),
-        )
-        .await;
+        );
         for warning in found.difference(&self.found) {
             tracing::warn!("{warning}");
         }
@@ -88,25 +90,33 @@ impl Warnings {
 
 /// Looks at sysctls and routes; each warning names the object and the remedy.
 /// `is_met` tells whether a node runs Naru, where that is known.
-async fn find(
+fn find(
     (options, settings): (&Options, &mut Settings),
     image: &MapImage,
     desired: &Desired,
     snapshot: &Snapshot,
-    (network, remote): (&Network, &mut Routes),
+    (links, remote): (&Links, &BackendRoutes),
     is_met: impl Fn(&str) -> Option<bool>,
 ) -> BTreeSet<String> {
     let mut warnings = BTreeSet::new();
     let image = &for_packets(image, desired);
-    forwarding((options, settings), image, snapshot, &mut warnings);
+    forwarding(settings, image, snapshot, &mut warnings);
     ports((options, settings), image, snapshot, &mut warnings);
-    snat(options, snapshot, &mut warnings);
-    peers(image, desired, is_met, &mut warnings);
+    snat(options, links, snapshot, &mut warnings);
+    warnings.extend(lax_arp(settings, links, snapshot).filter(|_| options.announce));
+    peers(options, image, desired, is_met, &mut warnings);
     warnings.extend(told(desired));
-    if let Err(error) = remote.look_up(network, elsewhere(image)).await {
-        warnings.insert(format!("routes to backends: {error}"));
+    routes(
+        options,
+        image,
+        desired,
+        snapshot,
+        (links, remote),
+        &mut warnings,
+    );
+    if links.missing.is_empty() && !links.selected().any(|index| links.faces_clients(index)) {
+        warnings.insert(no_uplink(options, snapshot));
     }
-    routes(options, image, desired, snapshot, remote, &mut warnings);
     warnings
 }
 
@@ -133,8 +143,26 @@ fn for_packets(image: &MapImage, desired: &Desired) -> MapImage {
     }
 }
 
+/// Explains that no interface faces clients, and suggests the cards that could.
+fn no_uplink(options: &Options, snapshot: &Snapshot) -> String {
+    let cause = match interfaces::is_auto(&options.interfaces) {
+        true => "there is no default route, and no interface is in the subnet of a virtual IP",
+        false => "no --interface matches one",
+    };
+    let mut links = snapshot.links.values();
+    let card = links.find(|link| {
+        let has_subnet = snapshot.subnets(link.index).next().is_some();
+        has_subnet && !link.is_tunnel() && snapshot.leads_off_host(link, false)
+    });
+    let remedy = card.map_or_else(String::new, |Link { name, .. }| {
+        let arguments = interfaces::arguments_to_add(&options.interfaces, name);
+        format!("; if clients are behind {name}, add {arguments}")
+    });
+    format!("waiting for an interface that leads to clients: {cause}{remedy}")
+}
+
 fn forwarding(
-    (options, settings): (&Options, &mut Settings),
+    settings: &mut Settings,
     image: &MapImage,
     snapshot: &Snapshot,
     warnings: &mut BTreeSet<String>,
@@ -146,34 +174,65 @@ fn forwarding(
         .map(Family::of)
         .collect();
     for family in families {
-        let family = family.name().to_lowercase();
-        for link in interfaces::present(&options.interfaces, snapshot) {
-            let name = &link.name;
-            let path = format!("/proc/sys/net/{family}/conf/{name}/forwarding");
-            if settings.read(path).as_deref() == Some("0") {
-                warnings.insert(format!(
-                    "the kernel does not forward packets that arrive on {name}, so only backends \
-                     on this host are reached; set sysctl net.{family}.conf.{name}.forwarding=1"
-                ));
+        let directory = family.name().to_lowercase();
+        for Link { name, .. } in image
+            .devices
+            .keys()
+            .filter_map(|index| snapshot.links.get(index))
+        {
+            let path = format!("/proc/sys/net/{directory}/conf/{name}/forwarding");
+            if settings.read(path).as_deref() != Some("0") {
+                continue;
             }
+            let key = match family {
+                // sysctl(8) writes the dot in `flannel.1` as a slash.
+                Family::V4 => name.replace('.', "/"),
+                // The IPv6 stack forwards only by the global setting, which sets every interface's too.
+                Family::V6 => "all".to_owned(),
+            };
+            warnings.insert(format!(
+                "the kernel does not forward packets that arrive on {name}, so only backends \
+                 on this host are reached; set sysctl net.{directory}.conf.{key}.forwarding=1"
+            ));
         }
     }
 }
 
+/// Warns if the kernel answers ARP for the addresses of kube-proxy in IPVS mode, as it then does on every
+/// node.
+fn lax_arp(settings: &mut Settings, links: &Links, snapshot: &Snapshot) -> Option<String> {
+    let ipvs = snapshot.links.values().find(|link| link.is_ipvs())?;
+    let mut is_off = |name: &str| {
+        let path = format!("/proc/sys/net/ipv4/conf/{name}/arp_ignore");
+        settings.read(path).as_deref() == Some("0")
+    };
+    let facing_clients = links.selected().filter(|index| links.faces_clients(*index));
+    let mut cards = facing_clients.filter_map(|index| snapshot.links.get(&index));
+    (is_off("all") && cards.any(|card| !card.noarp && is_off(&card.name))).then(|| {
+        format!(
+            "the kernel answers ARP for the Service addresses on {}, on every node at once; set \
+             strictARP: true in kube-proxy's configuration, or set sysctl \
+             net.ipv4.conf.all.arp_ignore=1",
+            ipvs.name
+        )
+    })
+}
+
 /// Dedicated addresses that serve nobody, or not alone.
-fn snat(options: &Options, snapshot: &Snapshot, warnings: &mut BTreeSet<String>) {
-    let host = snapshot.host_addresses();
+fn snat(options: &Options, links: &Links, snapshot: &Snapshot, warnings: &mut BTreeSet<String>) {
     for addr in &options.snat.addresses {
-        let mut attached = interfaces::present(&options.interfaces, snapshot);
-        if host.contains(addr) {
+        if snapshot.has_address(*addr) {
             warnings.insert(format!(
                 "--snat-address {addr} is an address of this host, and the host's own connections \
                  use its ports; give an address that nothing else uses"
             ));
-        } else if !attached.any(|it| snapshot.on_link(it.index, *addr)) {
+        } else if !links.selected().any(|index| snapshot.on_link(index, *addr)) {
+            let subnets = links.selected().flat_map(|index| snapshot.subnets(index));
+            let subnets: Vec<String> = subnets.map(|subnet| subnet.trunc().to_string()).collect();
             warnings.insert(format!(
-                "--snat-address {addr} is not in a network of any --interface, so it is not used; \
-                 give an address of such a network"
+                "--snat-address {addr} is not in a network of any interface that Naru is attached to, \
+                 so it is not used; give an address of such a network ({})",
+                subnets.join(", ")
             ));
         }
     }
@@ -181,6 +240,7 @@ fn snat(options: &Options, snapshot: &Snapshot, warnings: &mut BTreeSet<String>)
 
 /// Endpoints of services in mode `dsr` whose nodes nothing can be handed over to.
 fn peers(
+    options: &Options,
     image: &MapImage,
     desired: &Desired,
     is_met: impl Fn(&str) -> Option<bool>,
@@ -207,6 +267,10 @@ fn peers(
                 continue;
             }
             warnings.insert(match &endpoint.node {
+                Some(node) if options.gossip.is_none() => format!(
+                    "this agent does not gossip, so endpoints on node {node} of services in mode dsr \
+                     are reached by nat; run naru on both nodes with the same --gossip-key"
+                ),
                 Some(node) if is_met(node) == Some(false) => format!(
                     "node {node} does not take part in gossip, so its endpoints of services in \
                      mode dsr are reached by nat; run naru there with the same --gossip-key"
@@ -281,54 +345,71 @@ fn elsewhere(image: &MapImage) -> BTreeSet<IpAddr> {
     nat.map(|backend| backend.addr.to_ip()).collect()
 }
 
+/// Warns of backends that no attached interface leads to.
 fn routes(
     options: &Options,
     image: &MapImage,
     desired: &Desired,
     snapshot: &Snapshot,
-    remote: &Routes,
+    (links, remote): (&Links, &BackendRoutes),
     warnings: &mut BTreeSet<String>,
 ) {
-    // Only where there is something to warn of.
+    // Both are built only if there is something to warn of.
+    let by_nat = LazyCell::new(|| elsewhere(image));
     let nodes = LazyCell::new(|| -> BTreeMap<IpAddr, &str> {
         let endpoints = desired.services.values().flat_map(|it| &it.endpoints);
         let named = endpoints.filter_map(|(addr, it)| Some((addr.ip(), it.node.as_deref()?)));
         named.collect()
     });
-    let attached: BTreeSet<u32> = image.devices.keys().copied().collect();
-    // By why they are not reached: there may be thousands behind one interface.
-    let mut strayed: BTreeMap<(&str, Option<&str>), (IpAddr, usize)> = BTreeMap::new();
-    for (addr, route) in remote.iter() {
-        let Some(egress) = route.egress.filter(|egress| !attached.contains(egress)) else {
-            continue;
-        };
-        let name = snapshot
-            .links
-            .get(&egress)
-            .map_or("an unknown interface", |link| link.name.as_str());
-        let node = nodes.get(&addr).copied();
-        let node = node.filter(|_| is_local_endpoint(route, &attached));
-        let (_, count) = strayed.entry((name, node)).or_insert((addr, 0));
-        *count += 1;
-    }
-    warnings.extend(strayed.into_iter().map(|((name, node), (addr, count))| {
-        let (are, their) = match count {
-            1 => (format!("{addr} is"), "its"),
-            _ => (format!("{addr} and {} more are", count - 1), "their"),
-        };
-        match node {
-            Some(node) => format!(
-                "endpoint {are} on this host according to the route ({name}), but on node {node} \
-                 according to the source, and this node is {}; start the agent with --node-name \
-                 {node}",
-                options.node
-            ),
-            None => format!(
-                "backend {are} reached through {name}, which Naru is not attached to, so {their} \
-                 replies would be lost; add --interface {name}"
-            ),
+    // An interface that is selected but not attached has its own failure in the status.
+    let selected: BTreeSet<u32> = links.selected().collect();
+    for group in remote
+        .groups
+        .iter()
+        .filter(|group| group.is_cut_off(&selected))
+    {
+        let link = group
+            .route
+            .egress
+            .and_then(|index| snapshot.links.get(&index));
+        let is_here = is_local_endpoint(&group.route, &selected)
+            && link.is_some_and(|link| !snapshot.leads_off_host(link, false));
+        // One warning for each cause: there may be thousands of backends behind one interface.
+        let mut by_node: BTreeMap<Option<&str>, (IpAddr, usize)> = BTreeMap::new();
+        for addr in group.addresses.intersection(&by_nat) {
+            let node = nodes.get(addr).copied().filter(|_| is_here);
+            by_node.entry(node).or_insert((*addr, 0)).1 += 1;
         }
-    }));
+        for (node, (addr, count)) in by_node {
+            let (are, their) = match count {
+                1 => (format!("{addr} is"), "its"),
+                _ => (format!("{addr} and {} more are", count - 1), "their"),
+            };
+            warnings.extend(match (link, node) {
+                (Some(Link { name, .. }), Some(node)) => Some(format!(
+                    "endpoint {are} on this host according to the route ({name}), but on node {node} \
+                     according to the source, and this node is {}; start the agent with --node-name \
+                     {node}",
+                    options.node
+                )),
+                (Some(Link { name, .. }), None) if link.is_some_and(Link::is_host_only) => {
+                    Some(format!(
+                        "backend {are} routed to {name}, which leads nowhere; correct {their} route"
+                    ))
+                }
+                (Some(Link { name, .. }), None) => Some(format!(
+                    "backend {are} reached through {name}, which Naru is not attached to, so {their} \
+                     replies would be lost; add {}",
+                    interfaces::arguments_to_add(&options.interfaces, name)
+                )),
+                (None, _) if remote.uncertain => None,
+                (None, _) => Some(format!(
+                    "backend {are} unreachable, because this host has no route there; add a route, or \
+                     start the pod network on this node"
+                )),
+            });
+        }
+    }
 }
 
 /// Settings of the kernel as they were read, by their paths.

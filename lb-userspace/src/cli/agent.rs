@@ -32,7 +32,7 @@ const EXAMPLES: &str = "\
 Examples:
   naru agent --vip 192.168.56.11:80 --backend 10.0.0.11:8080 --backend 10.0.0.12:8080=2 --interface eth0
   naru agent --vip 192.168.56.11:53/udp --backend 10.0.0.53:53 --algorithm maglev --interface eth0
-  naru agent --manifests /etc/naru/manifests --interface eth0 --interface flannel.1
+  naru agent --manifests /etc/naru/manifests
   naru agent --config /etc/naru/naru.yaml --interface bond0 --attach generic
   naru agent --kubernetes --kubeconfig ~/.kube/config --interface eth0 --cgroup /sys/fs/cgroup
 Several nodes on one LAN, with the same manifests and the same key on each:
@@ -85,12 +85,14 @@ pub(super) struct Args {
     #[arg(long, value_name = "NAME", default_value = "round-robin", requires = "vip",
           value_parser = algorithm)]
     algorithm: Algorithm,
-    /// An interface that carries traffic of the virtual IPs, from clients or to backends; repeatable.
-    /// A pattern such as 'eth*' also matches interfaces that appear later [default: the interface of
-    /// the default route]
+    /// Attach only to this interface; repeatable. Name those of clients and of backends. A missing one is
+    /// waited for, and a pattern such as 'eth*' also matches later ones. 'auto' adds those that Naru finds
+    /// [default: auto, the interfaces of the default route, of the node's address, of the virtual IPs'
+    /// subnets, and all that lead to backends on other machines]
     #[arg(long, value_name = "IF")]
     interface: Vec<Interfaces>,
-    /// Where XDP runs: in the driver (native), after it (generic, slower), or the best that works
+    /// Where XDP runs on network cards: in the driver (native), after it (generic, slower), or the best
+    /// that works. Tunnels never use native XDP
     #[arg(long, value_name = "MODE", default_value = "auto")]
     attach: AttachMode,
     /// How TC programs are attached: as links (tcx, kernel 6.6 and newer), as filters (clsact), or

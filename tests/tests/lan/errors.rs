@@ -58,12 +58,12 @@ fn without_privileges_the_missing_ones_and_sudo_are_named() {
 }
 
 #[test]
-fn an_interface_that_does_not_exist_or_is_taken_or_cannot_is_named_with_the_remedy() {
+fn an_interface_that_is_the_loopback_or_is_taken_or_cannot_is_named_with_the_remedy() {
     let (lab, manifests) = scene::set_up(scene::class_room(1));
     let on = |name, more: &[&str], words: &[&str]| {
         fails(&lab, &[&["--interface", name], more].concat(), words);
     };
-    on("eth7", &[], &["eth7", "--interface"]);
+    on("lo", &[], &["loopback", "--interface"]);
     // cni0 is a bridge, whose driver has no XDP.
     let words = ["cni0", "driver", "--attach generic"];
     on("cni0", &["--attach", "native"], &words);

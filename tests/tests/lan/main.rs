@@ -30,6 +30,7 @@ mod cluster_ips;
 mod collisions;
 mod command_line;
 mod conflicts;
+mod discovery;
 mod drain;
 mod dsr;
 mod endpoints;

@@ -145,6 +145,6 @@ fn what_an_interface_is_made_of_is_read() {
     assert_eq!(kind(InfoKind::Vxlan), LinkKind::Tunnel);
     assert_eq!(kind(InfoKind::Geneve), LinkKind::Tunnel);
     assert_eq!(kind(InfoKind::Vrf), LinkKind::Vrf);
-    assert_eq!(kind(InfoKind::Bridge), LinkKind::Other);
+    assert_eq!(kind(InfoKind::Bridge), LinkKind::Bridge);
     assert_eq!(Link::from(LinkMessage::default()).kind, LinkKind::Other);
 }

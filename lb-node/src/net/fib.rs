@@ -1,0 +1,114 @@
+//! Queries for whole FIB entries. A plain route lookup returns only one next hop of a multipath route.
+
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+};
+
+use nix::errno::Errno;
+use rtnetlink::packet_route::{
+    route::{RouteAttribute, RouteFlags, RouteMessage, RouteType},
+    rule::RuleAttribute,
+};
+
+use super::{NetError, Network, Result, collect, route::Route};
+
+/// Documentation addresses (RFC 5737, RFC 3849, RFC 9637), which normally match only the default route.
+/// Test networks do use them, so each family has alternatives.
+const DEFAULT_ROUTE_PROBES: [&[IpAddr]; 2] = [
+    &[
+        IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
+        IpAddr::V4(Ipv4Addr::new(198, 51, 100, 1)),
+        IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1)),
+    ],
+    &[
+        IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
+        IpAddr::V6(Ipv6Addr::new(0x3fff, 0, 0, 0, 0, 0, 0, 1)),
+    ],
+];
+
+/// VPN clients override the default route with two /1 routes, or with 2000::/3.
+const LONGEST_DEFAULT_PREFIX: u8 = 3;
+
+impl Network {
+    /// Returns the interfaces of the default routes, those of IPv4 first.
+    ///
+    /// # Errors
+    /// Fails if the kernel does not answer.
+    pub async fn default_interfaces(&self) -> Result<Vec<u32>> {
+        let mut interfaces = Vec::new();
+        for probes in DEFAULT_ROUTE_PROBES {
+            for &probe in probes {
+                let entry = self.fib_entry(probe).await?;
+                let is_default = |entry: &RouteMessage| {
+                    entry.header.destination_prefix_length <= LONGEST_DEFAULT_PREFIX
+                };
+                if let Some(entry) = entry.filter(is_default) {
+                    interfaces.extend(egress_interfaces(&entry));
+                    break;
+                }
+            }
+        }
+        Ok(interfaces)
+    }
+
+    /// Returns the interfaces of all next hops of the route to an address.
+    ///
+    /// # Errors
+    /// Fails if the kernel does not answer.
+    pub async fn next_hop_interfaces(&self, destination: IpAddr) -> Result<BTreeSet<u32>> {
+        let entry = self.fib_entry(destination).await?;
+        Ok(entry.iter().flat_map(egress_interfaces).collect())
+    }
+
+    /// Whether routing rules or VRFs can give a forwarded packet another route than [`Self::route_to`]
+    /// reports, which looks up a packet of the host itself.
+    ///
+    /// # Errors
+    /// Fails if the kernel does not answer.
+    pub async fn has_forwarding_rules(&self) -> Result<bool> {
+        let rules = self.rules().await?;
+        let mut selectors = rules.iter().flat_map(|rule| &rule.attributes);
+        Ok(selectors.any(|selector| {
+            matches!(
+                selector,
+                RuleAttribute::Iifname(_)
+                    | RuleAttribute::L3MDev(true)
+                    | RuleAttribute::IpProtocol(_)
+                    | RuleAttribute::DestinationPortRange(_)
+            )
+        }))
+    }
+
+    /// Returns the unicast route that matches an address (`ip route get fibmatch`).
+    async fn fib_entry(&self, destination: IpAddr) -> Result<Option<RouteMessage>> {
+        let mut request = Route::request(destination);
+        request.header.flags |= RouteFlags::FibMatch;
+        let what = format!("the route to {destination}");
+        match collect(&what, self.handle.route().get(request).execute()).await {
+            Ok(entries) => {
+                let mut entries = entries.into_iter();
+                Ok(entries.find(|entry| entry.header.kind == RouteType::Unicast))
+            }
+            Err(NetError::Request {
+                source: rtnetlink::Error::NetlinkError(error),
+                ..
+            }) if Route::is_refusal(Errno::from_raw(-error.raw_code())) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+fn egress_interfaces(entry: &RouteMessage) -> BTreeSet<u32> {
+    let mut interfaces = BTreeSet::new();
+    for attribute in &entry.attributes {
+        match attribute {
+            RouteAttribute::Oif(index) => interfaces.extend([*index]),
+            RouteAttribute::MultiPath(hops) => {
+                interfaces.extend(hops.iter().map(|hop| hop.interface_index));
+            }
+            _ => {}
+        }
+    }
+    interfaces
+}

@@ -1,0 +1,188 @@
+//! Classifies interfaces by what is behind them: other machines, or only this host and its pods.
+
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+
+use super::snapshot::{Link, LinkKind, Snapshot};
+
+/// Dummy interfaces on which an IPVS proxy (kube-proxy, kube-router) puts every Service address, so
+/// that the kernel delivers their packets to IPVS. These addresses do not belong to the node.
+const IPVS_INTERFACES: [&str; 2] = ["kube-ipvs0", "kube-dummy-if"];
+
+/// A subnet with at most this many host bits connects two ends and nothing else (/30, /126).
+const POINT_TO_POINT_BITS: u8 = 2;
+
+impl Link {
+    /// Whether the interface encapsulates its packets, at layer 2 or 3.
+    pub fn is_tunnel(&self) -> bool {
+        let layer_3 = self.mac.is_none() && !self.loopback;
+        layer_3 || matches!(self.kind, LinkKind::Tunnel | LinkKind::OtherTunnel)
+    }
+
+    /// Whether the interface can neither receive from nor send to anything but this host.
+    pub fn is_host_only(&self) -> bool {
+        self.loopback || matches!(self.kind, LinkKind::Dummy | LinkKind::Vrf) || self.is_ipvs()
+    }
+
+    /// Whether an IPVS proxy keeps Service addresses on the interface.
+    pub fn is_ipvs(&self) -> bool {
+        IPVS_INTERFACES.contains(&self.name.as_str())
+    }
+}
+
+impl Snapshot {
+    /// Removes the Service addresses of an IPVS proxy, which are not addresses of the node.
+    pub(super) fn without_ipvs_addresses(mut self) -> Self {
+        let links = &self.links;
+        self.addresses
+            .retain(|address| !links.get(&address.interface).is_some_and(Link::is_ipvs));
+        self
+    }
+
+    /// Returns the subnets that an interface has a global address in. Host addresses (/32, /128) have
+    /// none.
+    pub fn subnets(&self, interface: u32) -> impl Iterator<Item = IpNet> {
+        let addresses = self.addresses.iter();
+        addresses
+            .filter(move |address| address.interface == interface && address.global)
+            .filter_map(|address| IpNet::new(address.addr, address.prefix_len).ok())
+            .filter(|subnet| subnet.prefix_len() < subnet.max_prefix_len())
+    }
+
+    /// Whether other machines are behind an interface. `via_gateway` says that the route in question has
+    /// a next hop there.
+    ///
+    /// A veth or tap can be either a container's uplink or the host side of a pod. The host side of a pod
+    /// has a host route or a point-to-point subnet, and no gateway behind it.
+    pub fn leads_off_host(&self, link: &Link, via_gateway: bool) -> bool {
+        let is_shared =
+            |subnet: IpNet| subnet.max_prefix_len() - subnet.prefix_len() > POINT_TO_POINT_BITS;
+        match link.kind {
+            _ if link.is_host_only() => false,
+            // Both ends are in this namespace, as with cilium_host.
+            LinkKind::Veth if !link.to_pod => false,
+            LinkKind::Veth | LinkKind::Guest if link.mac.is_some() => {
+                via_gateway || self.subnets(link.index).any(is_shared)
+            }
+            LinkKind::Bridge => self.links.values().any(|port| {
+                let is_local = matches!(port.kind, LinkKind::Veth | LinkKind::Guest);
+                port.master == Some(link.index) && !is_local && !port.is_host_only()
+            }),
+            _ => true,
+        }
+    }
+
+    /// Whether an interface is a VXLAN overlay as Flannel and Calico build it: without a subnet, and
+    /// without flooding or learning. No client can resolve an address there.
+    pub fn is_pod_overlay(&self, link: &Link) -> bool {
+        link.static_vxlan && self.subnets(link.index).next().is_none()
+    }
+
+    /// Whether an address is assigned to the host.
+    pub fn has_address(&self, ip: IpAddr) -> bool {
+        self.addresses.iter().any(|address| address.addr == ip)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::net::{Address, Mac};
+
+    const INDEX: u32 = 7;
+
+    fn link(kind: LinkKind) -> Link {
+        Link {
+            index: INDEX,
+            kind,
+            mac: Some(Mac([2, 0, 0, 0, 0, 1])),
+            to_pod: kind == LinkKind::Veth,
+            ..Link::default()
+        }
+    }
+
+    fn snapshot(links: &[Link], addresses: &[&str]) -> Snapshot {
+        let addresses = addresses.iter().map(|text| {
+            let subnet: IpNet = text.parse().unwrap();
+            Address {
+                interface: INDEX,
+                addr: subnet.addr(),
+                prefix_len: subnet.prefix_len(),
+                global: true,
+                secondary: false,
+                usable: true,
+                created: 0,
+            }
+        });
+        Snapshot {
+            links: links
+                .iter()
+                .map(|link| (link.index, link.clone()))
+                .collect(),
+            addresses: addresses.collect(),
+        }
+    }
+
+    #[test]
+    fn a_veth_leads_off_the_host_only_with_a_shared_subnet_or_a_gateway() {
+        let veth = link(LinkKind::Veth);
+        let leads = |addresses, gateway| snapshot(&[], addresses).leads_off_host(&veth, gateway);
+        assert!(!leads(&[], false), "Calico");
+        assert!(!leads(&["10.244.0.1/32"], false), "the ptp plugin");
+        assert!(!leads(&["10.0.0.1/30", "fd00::1/127"], false));
+        assert!(leads(&["10.0.0.1/24"], false));
+        assert!(leads(&["fd00::1/64"], false));
+        assert!(leads(&[], true));
+        let internal = Link {
+            to_pod: false,
+            ..veth.clone()
+        };
+        assert!(!Snapshot::default().leads_off_host(&internal, true));
+    }
+
+    #[test]
+    fn a_bridge_leads_off_the_host_only_with_an_uplink_port() {
+        let bridge = link(LinkKind::Bridge);
+        let with_port = |kind| {
+            let port = Link {
+                index: 8,
+                master: Some(INDEX),
+                ..link(kind)
+            };
+            snapshot(&[port], &["10.244.0.1/24"]).leads_off_host(&bridge, false)
+        };
+        for kind in [LinkKind::Veth, LinkKind::Guest, LinkKind::Dummy] {
+            assert!(!with_port(kind), "{kind:?}");
+        }
+        for kind in [LinkKind::Other, LinkKind::Bond, LinkKind::Tunnel] {
+            assert!(with_port(kind), "{kind:?}");
+        }
+    }
+
+    #[test]
+    fn layer_3_tunnels_lead_off_the_host_and_dummies_do_not() {
+        let empty = Snapshot::default();
+        for kind in [LinkKind::Other, LinkKind::Guest] {
+            let tunnel = Link {
+                mac: None,
+                ..link(kind)
+            };
+            assert!(tunnel.is_tunnel() && empty.leads_off_host(&tunnel, false));
+        }
+        assert!(!empty.leads_off_host(&link(LinkKind::Dummy), true));
+    }
+
+    #[test]
+    fn only_the_addresses_on_an_ipvs_interface_are_removed() {
+        let remaining = |name: &str| {
+            let dummy = Link {
+                name: name.to_owned(),
+                ..link(LinkKind::Dummy)
+            };
+            let snapshot = snapshot(&[dummy], &["10.96.0.1/32"]);
+            snapshot.without_ipvs_addresses().addresses.len()
+        };
+        assert_eq!((remaining("kube-ipvs0"), remaining("dummy0")), (0, 1));
+    }
+}
