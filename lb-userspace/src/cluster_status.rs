@@ -8,7 +8,7 @@ mod events;
 mod objects;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
     net::IpAddr,
     time::Duration,
 };
@@ -67,6 +67,8 @@ pub struct Status {
     pub sessions: BTreeMap<String, (String, Option<String>)>,
     /// Services whose addresses are not announced, and why.
     pub failures: BTreeMap<BalancerName, String>,
+    /// Services that fail their self-test on this node, and where their packets get lost.
+    pub failed_self_tests: BTreeMap<BalancerName, String>,
     /// Addresses of pools that no Service can have, and why.
     pub unusable: BTreeMap<IpAddr, String>,
     /// Prefixes and leases; none where another node tells them.
@@ -120,6 +122,7 @@ async fn run(cluster: Cluster, node: String, mut wanted: watch::Receiver<Option<
             routed,
             sessions,
             failures,
+            failed_self_tests,
             unusable,
             learned,
         } = wanted.borrow_and_update().clone().unwrap_or_default();
@@ -133,7 +136,12 @@ async fn run(cluster: Cluster, node: String, mut wanted: watch::Receiver<Option<
                 let told = written.on_lan.write(&announced, &written.events).await;
                 let told = told.and(written.by_router.write(&routed, &written.events).await);
                 let told = told.and(written.write_sessions(sessions).await);
-                let told = told.and(written.write_failures(failures).await);
+                let told = told.and(written.write_failures("announceFailed", failures).await);
+                let told = told.and(
+                    written
+                        .write_failures("selfTestFailed", failed_self_tests)
+                        .await,
+                );
                 let told = told.and(written.write_unusable(unusable).await);
                 let told = told.and(written.write_learned(learned).await);
                 told.map_err(|it| causes(&it))
@@ -174,8 +182,8 @@ struct Written {
     by_router: Objects<ServiceBgpStatusSpec>,
     /// Whether there is a session with a router, as an event tells.
     sessions: BTreeMap<String, bool>,
-    /// Of which an event says why nobody announces them.
-    failures: BTreeMap<BalancerName, String>,
+    /// The notes of the Warning events that were published, by reason and Service.
+    failures: BTreeMap<&'static str, BTreeMap<BalancerName, String>>,
     /// Addresses that its own object names; none where that is to be looked up.
     unusable: Option<BTreeMap<IpAddr, String>>,
     /// What this node has told of prefixes and leases.
@@ -227,18 +235,21 @@ impl Written {
         Ok(())
     }
 
-    /// Says of Services why nobody announces them, once.
+    /// Publishes a Warning event with this reason for each Service, once for as long as its note stays.
     async fn write_failures(
         &mut self,
+        reason: &'static str,
         failures: BTreeMap<BalancerName, String>,
     ) -> kube::Result<()> {
-        self.failures
-            .retain(|name, why| failures.get(name) == Some(why));
+        let published = self.failures.entry(reason).or_default();
+        published.retain(|name, why| failures.get(name) == Some(why));
         for (name, why) in failures {
-            if !self.failures.contains_key(&name) {
-                let (type_, reason) = (EventType::Warning, "announceFailed");
-                self.events.of_service(&name, type_, reason, &why).await?;
-                self.failures.insert(name, why);
+            if let Entry::Vacant(entry) = published.entry(name) {
+                let events = &self.events;
+                events
+                    .of_service(entry.key(), EventType::Warning, reason, &why)
+                    .await?;
+                entry.insert(why);
             }
         }
         Ok(())

@@ -15,6 +15,7 @@ use super::{
     ownership::Ballot,
     prefixes, proofs,
     state::{State, announceable},
+    trips::PeerResults,
 };
 use crate::{
     announce::{self, Claims},
@@ -39,6 +40,7 @@ impl State {
     /// place by now. The program knows first, of what is new and of what is released, and of whoever
     /// had an address before.
     pub(super) fn claim(&mut self) {
+        self.judge_self_tests();
         let there = self.announceable();
         let mut subject = proofs::Subject::new(
             self.addresses.assigned(),
@@ -94,6 +96,28 @@ impl State {
         self.vouch();
         self.tell_announced();
         self.tell_hook();
+    }
+
+    /// Combines this node's self-tests with those of the others. Returns whether the outcome has changed.
+    pub(super) fn judge_self_tests(&mut self) -> bool {
+        let mut peers = None;
+        for (_, member) in self.cluster.others() {
+            let peers: &mut PeerResults = peers.get_or_insert_default();
+            for (&ip, &passed) in &member.words.self_tests {
+                match passed {
+                    true => peers.passed.insert(ip),
+                    false => peers.failed.insert(ip),
+                };
+            }
+        }
+        let own = &mut self.ownership;
+        let new = self
+            .trips
+            .judge(peers.as_ref(), |ip| own.claims.contains_key(&ip));
+        let changed =
+            own.doubted != new.doubted || own.dead != new.dead || own.self_tests != new.results;
+        (own.doubted, own.dead, own.self_tests) = (new.doubted, new.dead, new.results);
+        changed
     }
 
     fn announce(&mut self, mut claims: Claims, again: &BTreeSet<IpAddr>) {
@@ -285,6 +309,7 @@ impl State {
             standing: members.remove(&self.options.node).unwrap_or_default(),
             allocations: Told::new(&self.memory.addresses, wants),
             stations: self.acd.stations(),
+            self_tests: self.ownership.self_tests.clone(),
             tunnels: true,
             prefixes: prefixes.unwrap_or_default(),
             leases: self.leases.records.clone(),
@@ -339,6 +364,20 @@ impl State {
             let why = addresses.iter().find_map(|ip| why.get(ip))?;
             Some((name.clone(), why.clone()))
         });
+        let is_served_here = |ip: &IpAddr| {
+            claims.contains_key(ip)
+                || self.routers.told.contains_key(ip)
+                || self.ownership.dead.contains(ip)
+        };
+        let failing = self.trips.doubts().filter(|(ip, _)| is_served_here(ip));
+        let failing: BTreeMap<IpAddr, &str> = failing.collect();
+        let failed_self_tests = assignment.addresses.iter().filter_map(|(name, addresses)| {
+            let why = addresses.iter().find_map(|ip| failing.get(ip))?;
+            Some((
+                name.clone(),
+                format!("on node {:?}, {why}", self.options.node),
+            ))
+        });
         // Nodes of former versions learn nothing.
         let speaks = self.cluster.is_first_by(|it| it.prefixes.is_empty());
         writer.write(Status {
@@ -346,6 +385,7 @@ impl State {
             routed: routed.collect(),
             sessions: sessions.collect(),
             failures: failures.collect(),
+            failed_self_tests: failed_self_tests.collect(),
             unusable: self.acd.unusable_of_pools(&assignment.desired),
             learned: speaks.then(|| assignment.desired.learned.clone()),
         });

@@ -33,6 +33,8 @@ pub(super) struct Ownership {
     pub(super) doubted: BTreeSet<IpAddr>,
     /// At which none can get an answer from this node.
     pub(super) dead: BTreeSet<IpAddr>,
+    /// The self-test results that this node gossips: whether each address passed.
+    pub(super) self_tests: BTreeMap<IpAddr, bool>,
     pub(super) proofs: Proofs,
     /// Addresses that this node is elected for and that others announce, and since when.
     contested: BTreeMap<IpAddr, Contest>,

@@ -83,11 +83,7 @@ impl State {
         let backends = backends.collect();
         self.trips
             .note(outcomes, &backends, &self.links, &self.options.interfaces);
-        let doubted = self.trips.doubts().map(|(ip, _)| ip).collect();
-        let dead = self.trips.dead().map(|(ip, _)| ip).collect();
-        let of = &mut self.ownership;
-        if (&of.doubted, &of.dead) != (&doubted, &dead) {
-            (of.doubted, of.dead) = (doubted, dead);
+        if self.judge_self_tests() {
             self.claim();
         }
     }

@@ -29,6 +29,33 @@ const AT_ONCE: usize = 32;
 const TRIPS: u64 = 4;
 /// Rounds in a row in which trips got lost before that counts: firewalls are changed in steps.
 const LOST: u8 = 2;
+/// Failed rounds after which an owner gives up an address that no client can reach. By then the other
+/// nodes have tested it too, so it does not move to a node with the same fault.
+const GIVE_UP: u8 = LOST + 3;
+/// Rounds that an address passes at most before it counts as verified, while new backends keep answering.
+const MAX_PASSES: u8 = 10;
+/// Rounds for which a failure counts although its backend is gone, unless the address is verified sooner.
+const PROBATION: u64 = 30;
+
+/// The self-test results of the other nodes.
+#[derive(Debug, Default)]
+pub(super) struct PeerResults {
+    /// The addresses that fail on some other node.
+    pub(super) failed: BTreeSet<IpAddr>,
+    /// The addresses that some other node has verified since.
+    pub(super) passed: BTreeSet<IpAddr>,
+}
+
+/// The consequences of the self-tests for this node.
+#[derive(Debug, Default)]
+pub(super) struct Judgement {
+    /// The addresses for which other nodes are to be preferred.
+    pub(super) doubted: BTreeSet<IpAddr>,
+    /// The addresses that this node must not announce.
+    pub(super) dead: BTreeSet<IpAddr>,
+    /// The results to gossip: whether each address passed.
+    pub(super) results: BTreeMap<IpAddr, bool>,
+}
 
 /// What trips have told.
 #[derive(Default)]
@@ -48,6 +75,56 @@ struct Found {
     served: bool,
     /// The backends that clients get no answer from.
     lost: BTreeMap<SocketAddr, Lost>,
+    /// Whether another node reports a failure, so that this one tests in every round.
+    suspected: bool,
+    /// The last round in which the address counted as failing.
+    failed_in: Option<u64>,
+    /// The round in which another node was first seen to pass.
+    peer_passed_in: Option<u64>,
+    evidence: Evidence,
+}
+
+/// The rounds without loss since the last failure, here or on another node.
+#[derive(Default)]
+struct Evidence {
+    rounds: u8,
+    backends: BTreeSet<SocketAddr>,
+    /// The number of backends that had answered before the last round.
+    known: usize,
+    /// Whether the rounds have reached every backend, as far as one can tell.
+    verified: bool,
+}
+
+impl Found {
+    fn is_failing(&self) -> bool {
+        self.lost.values().any(|lost| lost.rounds >= LOST)
+    }
+
+    /// Whether there is a reason to distrust the address that no test has removed yet.
+    fn is_unverified(&self, round: u64) -> bool {
+        let on_probation = self.failed_in.is_some_and(|last| round < last + PROBATION);
+        (self.suspected || on_probation) && !self.evidence.verified
+    }
+
+    fn end_round(&mut self, round: u64) {
+        if self.is_failing() {
+            self.failed_in = Some(round);
+        }
+        let is_needed = self.is_unverified(round);
+        let evidence = &mut self.evidence;
+        if !self.lost.is_empty() {
+            *evidence = Evidence::default();
+        } else if self.served && is_needed {
+            evidence.rounds += 1;
+            evidence.verified =
+                evidence.backends.len() == evidence.known || evidence.rounds >= MAX_PASSES;
+            evidence.known = evidence.backends.len();
+        }
+        if !is_needed || evidence.verified {
+            evidence.backends.clear();
+            evidence.known = 0;
+        }
+    }
 }
 
 #[derive(Default)]
@@ -63,6 +140,58 @@ struct Lost {
 }
 
 impl Trips {
+    /// Decides which addresses this node steps back from. `peers` is `None` if it is alone.
+    ///
+    /// An owner keeps a failing address until another node has passed the test. A fault of the Service
+    /// itself fails on every node, and moving the address would only break more connections.
+    pub(super) fn judge(
+        &mut self,
+        peers: Option<&PeerResults>,
+        owns: impl Fn(IpAddr) -> bool,
+    ) -> Judgement {
+        let dead: BTreeSet<IpAddr> = self.dead().map(|(ip, _)| ip).collect();
+        for ip in peers.iter().flat_map(|peers| &peers.failed) {
+            self.found.entry(*ip).or_default();
+        }
+        let mut judgement = Judgement::default();
+        for (&ip, found) in &mut self.found {
+            let suspected = peers.is_some_and(|peers| peers.failed.contains(&ip));
+            if suspected && !found.suspected {
+                found.evidence = Evidence::default();
+            }
+            found.suspected = suspected;
+            let peer_passed = peers.is_some_and(|peers| peers.passed.contains(&ip));
+            found.peer_passed_in = peer_passed.then(|| found.peer_passed_in.unwrap_or(self.rounds));
+
+            let failing = found.is_failing();
+            let keeps = peers.is_some() && owns(ip);
+            let doubted = if keeps {
+                // A failure from before the peer's pass may be one that has just been repaired.
+                let since = found.peer_passed_in.unwrap_or(u64::MAX);
+                failing && found.lost.values().any(|lost| lost.last > since)
+            } else {
+                failing || found.is_unverified(self.rounds)
+            };
+            let is_overdue = found.lost.values().any(|lost| lost.rounds >= GIVE_UP);
+            if doubted {
+                judgement.doubted.insert(ip);
+            }
+            if dead.contains(&ip) && (!keeps || doubted || is_overdue) {
+                judgement.dead.insert(ip);
+            }
+            if failing || suspected && found.evidence.verified {
+                judgement.results.insert(ip, !failing);
+            }
+        }
+        judgement
+    }
+
+    /// Whether an address needs a test in every round.
+    fn is_urgent(&self, ip: &IpAddr) -> bool {
+        let found = self.found.get(ip);
+        found.is_none_or(|found| !found.lost.is_empty() || found.is_unverified(self.rounds))
+    }
+
     /// The addresses at which clients get no answer from this node, and why.
     pub(super) fn doubts(&self) -> impl Iterator<Item = (IpAddr, &str)> {
         self.found.iter().filter_map(|(ip, found)| {
@@ -104,7 +233,7 @@ impl Trips {
     }
 
     pub(super) fn is_due(&self, there: &BTreeSet<IpAddr>) -> bool {
-        let known = |ip| self.found.get(ip).is_some_and(|it| it.lost.is_empty());
+        let known = |ip| !self.is_urgent(ip);
         let pause = if there.iter().all(known) { OFTEN } else { SOON };
         self.under_way.is_none() && self.last.is_none_or(|last| last.elapsed() >= pause)
     }
@@ -120,7 +249,11 @@ impl Trips {
     pub(super) fn next(&mut self, there: &BTreeSet<IpAddr>) -> Vec<IpAddr> {
         self.found.retain(|ip, _| there.contains(ip));
         let mut turn: Vec<IpAddr> = there.iter().copied().collect();
-        let last = |ip: &IpAddr| self.found.get(ip).map(|it| (it.lost.is_empty(), it.round));
+        let last = |ip: &IpAddr| {
+            self.found
+                .get(ip)
+                .map(|found| (!self.is_urgent(ip), found.round))
+        };
         turn.sort_by_key(last);
         turn.truncate(AT_ONCE);
         self.last = Some(Instant::now());
@@ -139,7 +272,8 @@ impl Trips {
         links: &Links,
         wanted: &[Interfaces],
     ) {
-        for (ip, _) in &outcomes {
+        let tested: BTreeSet<IpAddr> = outcomes.iter().map(|(ip, _)| *ip).collect();
+        for ip in &tested {
             self.found.entry(*ip).or_default().served = false;
         }
         for (ip, outcome) in outcomes {
@@ -148,6 +282,7 @@ impl Trips {
                 Outcome::Works(backend) => {
                     found.served = true;
                     found.lost.remove(&backend);
+                    found.evidence.backends.insert(backend);
                 }
                 Outcome::Unknown => {}
                 Outcome::Lost { backend, after, by } => {
@@ -164,6 +299,9 @@ impl Trips {
                 }
             }
             found.lost.retain(|backend, _| backends.contains(backend));
+        }
+        for ip in tested {
+            self.found.entry(ip).or_default().end_round(self.rounds);
         }
     }
 }

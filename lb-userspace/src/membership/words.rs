@@ -19,6 +19,10 @@ const TUNNELS: &str = "tunnels";
 const WITHHELD: &str = "withheld/";
 /// Nodes of former versions elect its node all the same.
 const DOUBTED: &str = "doubted/";
+/// The value is [`PASSED`] or [`FAILED`].
+const SELF_TEST: &str = "selftest/";
+const PASSED: &str = "passed";
+const FAILED: &str = "failed";
 const CLAIM: &str = "claim/";
 const ALLOCATION: &str = "allocation/";
 /// Nodes of former versions take every allocation for one that its node wants.
@@ -36,6 +40,8 @@ pub struct Words {
     pub allocations: Told,
     /// Addresses that stations answer for which are no nodes, with their link addresses.
     pub stations: BTreeMap<IpAddr, String>,
+    /// For each address that fails its self-test on some node: whether it passes on this one.
+    pub self_tests: BTreeMap<IpAddr, bool>,
     /// Whether it takes packets inside others, which former versions do not.
     pub tunnels: bool,
     /// Those of its interfaces that pools name.
@@ -69,6 +75,10 @@ impl Words {
         pairs.extend(doubted.map(|ip| (format!("{DOUBTED}{ip}"), String::new())));
         let claims = self.standing.claims.iter();
         pairs.extend(claims.map(|ip| (format!("{CLAIM}{ip}"), String::new())));
+        for (ip, &passed) in &self.self_tests {
+            let result = if passed { PASSED } else { FAILED };
+            pairs.insert(format!("{SELF_TEST}{ip}"), result.to_owned());
+        }
         let stations = self.stations.iter();
         pairs.extend(stations.map(|(ip, mac)| (format!("{STATION}{ip}"), mac.clone())));
         for (interface, it) in &self.prefixes {
@@ -126,6 +136,9 @@ impl Words {
                     } else if let Some(name) = key.strip_prefix(ALLOCATION) {
                         let wanted = &mut words.allocations.wanted;
                         wanted.insert(name.to_owned(), value.to_owned());
+                    } else if let Some(ip) = key.strip_prefix(SELF_TEST) {
+                        let ip = ip.parse::<IpAddr>().ok();
+                        words.self_tests.extend(ip.map(|ip| (ip, value == PASSED)));
                     } else if let Some(ip) = key.strip_prefix(STATION) {
                         let ip = ip.parse::<IpAddr>().ok();
                         words.stations.extend(ip.map(|ip| (ip, value.to_owned())));
@@ -178,13 +191,14 @@ mod tests {
             claims in addresses(),
             [withheld, doubted] in [addresses(), addresses()],
             [wanted, unwanted] in [entries(), entries()],
+            self_tests in prop::collection::btree_map(any::<IpAddr>(), any::<bool>(), 0..3),
             stations in prop::collection::btree_map(any::<IpAddr>(), ".{0,20}", 0..3),
             prefixes in prop::collection::btree_map("[a-z]{1,5}", prop::collection::vec(any::<std::net::Ipv6Addr>(), 0..3), 0..3),
         ) {
             let standing = Standing { starting, leaving, held_down, withheld, doubted, claims };
             let leases = wanted.keys().map(|it| (it.clone(), DhcpLease::default())).collect();
             let allocations = Told { wanted, unwanted };
-            let words = Words { standing, allocations, stations, tunnels, prefixes, leases };
+            let words = Words { standing, allocations, stations, self_tests, tunnels, prefixes, leases };
             prop_assert_eq!(read(&words), words);
         }
 
