@@ -321,7 +321,9 @@ fn reach(
         return Reach::Local;
     }
     let wanted = service.elsewhere == Mode::Dsr;
-    let node = endpoint.node.as_ref().filter(|_| wanted);
+    let accepts =
+        |node: &&String| service.chosen.mode || !surroundings.without_bgp_dsr.contains(*node);
+    let node = endpoint.node.as_ref().filter(|_| wanted).filter(accepts);
     let peer = node.and_then(|node| {
         let near = surroundings.peers.get(node);
         let far = || {

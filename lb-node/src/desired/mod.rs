@@ -347,6 +347,8 @@ pub struct Surroundings {
     /// The nodes that take packets inside others, see [`lb_common::tunnel`]: each one's addresses, with
     /// that of this node's, of the same family, which it knows.
     pub tunnels: BTreeMap<String, BTreeMap<IpAddr, IpAddr>>,
+    /// The peers that accept DSR frames only for services whose author chose mode `dsr`.
+    pub without_bgp_dsr: BTreeSet<String>,
     /// The interfaces that Naru is attached to, by index.
     pub devices: BTreeMap<u32, DeviceFacts>,
     /// Whether the node's own sockets are served.
@@ -367,6 +369,7 @@ impl Surroundings {
             local_endpoints: _,
             peers,
             tunnels,
+            without_bgp_dsr,
             devices,
             sockets,
             shared,
@@ -378,6 +381,7 @@ impl Surroundings {
             && *loopback == other.loopback
             && *peers == other.peers
             && *tunnels == other.tunnels
+            && *without_bgp_dsr == other.without_bgp_dsr
             && *devices == other.devices
             && *sockets == other.sockets
             && *shared == other.shared
@@ -396,6 +400,7 @@ impl Default for Surroundings {
             local_endpoints: BTreeSet::new(),
             peers: BTreeMap::new(),
             tunnels: BTreeMap::new(),
+            without_bgp_dsr: BTreeSet::new(),
             devices: BTreeMap::new(),
             sockets: false,
             shared: false,

@@ -12,6 +12,13 @@ impl Mac {
     /// `00:00:00:00:00:00`, which ARP uses for "not known".
     pub const ZERO: Self = Self([0; 6]);
 
+    /// Parses the form that [`fmt::Display`] writes.
+    pub fn parse(text: &str) -> Option<Self> {
+        let octets = text.split(':').map(|hex| u8::from_str_radix(hex, 16).ok());
+        let octets: Vec<u8> = octets.collect::<Option<_>>()?;
+        octets.try_into().ok().map(Self)
+    }
+
     /// Whether one station can own it: not zero, and the group bit is clear.
     pub fn is_station(self) -> bool {
         self != Self::ZERO && self.0[0] & 1 == 0

@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{
     acd::Answer,
-    cluster::Cluster,
+    cluster::PeerChange,
     ownership::Ballot,
     prefixes, proofs,
     state::{State, announceable},
@@ -23,7 +23,7 @@ use crate::{
     desired::{BalancerName, Node, TrafficPolicy},
     election::{self, EXCLUDED, Subject},
     ipam::{Authority, Told},
-    membership::{self, Words},
+    membership::{self, Feature, Features, Words},
 };
 
 /// How long the program goes on answering without an agent, where no other node would
@@ -78,6 +78,7 @@ impl State {
             let elder = self
                 .cluster
                 .elders()
+                .filter(|name| self.cluster.supports(name, Feature::BgpDsr))
                 .find_map(|it| self.peers.address_for(it, ip));
             if let Some(elder) = elder.filter(|_| gained.insert(ip)) {
                 formers.insert(ip, elder);
@@ -265,18 +266,14 @@ impl State {
     /// Writes down where others were met. True where somebody was never met before.
     fn remember_peers(&mut self) -> bool {
         self.cluster.meet(&self.wanted);
-        let Cluster { met, tunnels, .. } = &self.cluster;
-        if *met == self.memory.peers && *tunnels == self.memory.tunnels {
+        let change = self.cluster.store_peers(&mut self.memory);
+        if change == PeerChange::None {
             return false;
         }
-        let news = *tunnels != self.memory.tunnels
-            || met.keys().any(|it| !self.memory.peers.contains_key(it));
-        self.memory.peers.clone_from(met);
-        self.memory.tunnels.clone_from(tunnels);
         if let Err(error) = self.memory.save(&self.options.state_dir) {
             tracing::warn!("the next agent will not know where the other nodes are: {error}");
         }
-        news
+        change == PeerChange::Forwarding
     }
 
     /// Goes by what the LAN has answered.
@@ -305,12 +302,15 @@ impl State {
             .desired
             .as_ref()
             .map(|it| prefixes::named(&self.prefixes, it));
+        let attached = self.links.attached();
+        let macs = attached.iter().filter_map(|index| self.links.all.get(index));
         membership.say(Words {
             standing: members.remove(&self.options.node).unwrap_or_default(),
             allocations: Told::new(&self.memory.addresses, wants),
             stations: self.acd.stations(),
             self_tests: self.ownership.self_tests.clone(),
-            tunnels: true,
+            features: Features::supported(),
+            macs: macs.filter_map(|link| link.mac).collect(),
             prefixes: prefixes.unwrap_or_default(),
             leases: self.leases.records.clone(),
         });

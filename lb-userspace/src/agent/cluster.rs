@@ -13,7 +13,7 @@ use crate::{
     desired::{Condition, Desired, Endpoint},
     election::Standing,
     ipam::{Authority, Heard, Ledger, Told},
-    membership::{self, LEASE, Member, Membership, View, Words},
+    membership::{self, Feature, Features, LEASE, Member, Membership, View, Words},
     source::Source,
 };
 
@@ -35,6 +35,16 @@ pub struct Gossip {
     pub join: Vec<SocketAddr>,
 }
 
+/// The difference between the known peers and the persisted ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum PeerChange {
+    None,
+    /// A gossip address has changed, or a peer was forgotten.
+    Addresses,
+    /// A peer is new or has other features, which changes how packets reach it.
+    Forwarding,
+}
+
 /// What is known of the others.
 pub(super) struct Cluster {
     /// This node.
@@ -50,8 +60,9 @@ pub(super) struct Cluster {
     pub(super) view: View,
     /// Where others were met by gossip, by name, also before this agent began.
     pub(super) met: BTreeMap<String, SocketAddr>,
-    /// Those of them that take packets inside others.
-    pub(super) tunnels: BTreeSet<String>,
+    /// The features that each of them announced last. A node's kernel program keeps forwarding
+    /// while its agent is down, so an entry outlives the membership.
+    features: BTreeMap<String, Features>,
     /// Those that are no members and answer neither ARP nor neighbour discovery: they left and were
     /// switched off, or were dead before this agent began.
     silent: BTreeSet<String>,
@@ -64,6 +75,9 @@ pub(super) struct Cluster {
 impl Cluster {
     /// Knows those that an earlier agent has met.
     pub(super) fn new(options: &Options, memory: &Memory) -> Self {
+        // Release dfde454 writes only `tunnels`.
+        let implied = memory.tunnels.iter().cloned();
+        let implied = implied.map(|name| (name, Features::implied_by_tunnels()));
         Self {
             name: options.node.clone(),
             gossip: options.gossip.clone(),
@@ -72,7 +86,7 @@ impl Cluster {
             membership: None,
             view: View::default(),
             met: memory.peers.clone(),
-            tunnels: memory.tunnels.clone(),
+            features: implied.chain(memory.features.clone()).collect(),
             silent: BTreeSet::new(),
             heard: Heard::default(),
             leaving: false,
@@ -233,22 +247,41 @@ impl Cluster {
         let others: Vec<_> = self
             .others()
             // One that starts may not have said it yet.
-            .filter(|(_, it)| it.words.tunnels || !it.words.standing.starting)
-            .map(|(name, it)| (name.clone(), it.words.tunnels))
+            .filter(|(_, peer)| !peer.words.features.is_empty() || !peer.words.standing.starting)
+            .map(|(name, peer)| (name.clone(), peer.words.features.clone()))
             .collect();
-        for (name, tunnels) in others {
-            match tunnels {
-                true => self.tunnels.insert(name),
-                false => self.tunnels.remove(&name),
-            };
-        }
+        self.features.extend(others);
         if let Some(wanted) = wanted.desired.as_ref().filter(|it| !it.nodes.is_empty()) {
             let members = &self.view.members;
             let there =
                 |name: &String| wanted.nodes.contains_key(name) || members.contains_key(name);
             self.met.retain(|name, _| there(name));
         }
-        self.tunnels.retain(|name| self.met.contains_key(name));
+        self.features.retain(|name, _| self.met.contains_key(name));
+    }
+
+    /// Checks whether a peer has announced `feature`.
+    pub(super) fn supports(&self, node: &str, feature: Feature) -> bool {
+        let features = self.features.get(node);
+        features.is_some_and(|features| features.contains(feature))
+    }
+
+    /// Copies the known peers and their features into the persisted state.
+    pub(super) fn store_peers(&self, memory: &mut Memory) -> PeerChange {
+        let is_known = |name| memory.peers.contains_key(name);
+        let change = if self.features != memory.features || !self.met.keys().all(is_known) {
+            PeerChange::Forwarding
+        } else if self.met != memory.peers {
+            PeerChange::Addresses
+        } else {
+            return PeerChange::None;
+        };
+        memory.peers.clone_from(&self.met);
+        memory.features.clone_from(&self.features);
+        let tunnels = self.met.keys().cloned();
+        let tunnels = tunnels.filter(|name| self.supports(name, Feature::Gue));
+        memory.tunnels = tunnels.collect();
+        change
     }
 
     /// Those that do not answer any more. True where these are others than before.

@@ -19,6 +19,7 @@ use super::drain::Target;
 use crate::{
     desired::ServiceName,
     ipam::{DhcpLease, Ledger},
+    membership::Features,
 };
 
 /// Where the state directory is unless told otherwise: it outlives a reboot.
@@ -42,6 +43,8 @@ pub(super) struct Memory {
     pub(super) peers: BTreeMap<String, SocketAddr>,
     /// Those of them that take packets inside others.
     pub(super) tunnels: BTreeSet<String>,
+    /// The features that each peer announced. Release dfde454 reads only `tunnels`.
+    pub(super) features: BTreeMap<String, Features>,
     /// What was given out of pools, so that no address moves because of a restart.
     pub(super) addresses: Ledger,
     /// DHCP leases by client: they stay valid while the server is away.
@@ -92,6 +95,7 @@ impl Memory {
             health: part(&fields, "health"),
             peers: part(&fields, "met"),
             tunnels: part(&fields, "tunnels"),
+            features: part(&fields, "features"),
             addresses: part(&fields, "addresses"),
             leases: part(&fields, "leases"),
         };
@@ -153,6 +157,7 @@ mod tests {
                 "192.168.56.102:7947".parse().expect("address"),
             )]),
             tunnels: ["nuc02".to_owned()].into(),
+            features: [("nuc02".to_owned(), Features::supported())].into(),
             addresses: serde_json::from_str(
                 r#"{"clock": 2, "entries": {"default/web": {"generation": 1, "stamp": 2,
                     "addresses": ["10.0.0.9"], "pool": "first", "released": false}}}"#,

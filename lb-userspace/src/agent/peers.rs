@@ -14,7 +14,8 @@ use super::{
 };
 use crate::{
     datapath::Datapath,
-    desired::Desired,
+    desired::{Desired, Surroundings},
+    membership::Feature,
     net::{Known, NetError, Network, RouteKind},
 };
 
@@ -31,9 +32,9 @@ const USED: Duration = Duration::from_secs(10);
 pub(super) struct Peers {
     /// By node name, those that need no router in between.
     there: BTreeMap<String, Peer>,
+    /// See [`Surroundings::without_bgp_dsr`].
+    without_bgp_dsr: BTreeSet<String>,
     /// See [`Surroundings::tunnels`].
-    ///
-    /// [`Surroundings::tunnels`]: crate::desired::Surroundings::tunnels
     pub(super) tunnels: BTreeMap<String, BTreeMap<IpAddr, IpAddr>>,
     /// Those whose link addresses are being asked for, and since when.
     unanswered: BTreeMap<String, Instant>,
@@ -54,6 +55,16 @@ impl Peers {
     /// The addresses of those that need no router in between, by node name.
     pub(super) fn addresses(&self) -> impl Iterator<Item = (&String, IpAddr)> {
         self.there.iter().map(|(name, it)| (name, it.addr))
+    }
+
+    /// Writes into `surroundings` how each peer is reached, and which features it lacks.
+    pub(super) fn describe(&self, surroundings: &mut Surroundings) {
+        let peers = self.addresses().map(|(name, addr)| (name.clone(), addr));
+        surroundings.peers = peers.collect();
+        surroundings.tunnels.clone_from(&self.tunnels);
+        surroundings
+            .without_bgp_dsr
+            .clone_from(&self.without_bgp_dsr);
     }
 
     /// Whether packets to some node travel inside others.
@@ -83,6 +94,7 @@ impl Peers {
     ) -> Result<(), NetError> {
         let mut there = BTreeMap::new();
         let mut tunnels = BTreeMap::new();
+        let mut without_bgp_dsr = BTreeSet::new();
         let known = wanted.into_iter().flat_map(|it| &it.nodes);
         let known = known.filter(|(name, _)| cluster.is_me(name));
         let known = known.flat_map(|(_, node)| &node.addresses);
@@ -94,7 +106,11 @@ impl Peers {
         let others = wanted.into_iter().flat_map(|it| &it.nodes);
         let others = others.filter(|(name, _)| !cluster.is_me(name) && cluster.has_met(name));
         for (name, node) in others {
-            if cluster.tunnels.contains(name) {
+            // Without gossip nothing is announced, and the operator keeps the versions equal.
+            if !cluster.is_alone() && !cluster.supports(name, Feature::BgpDsr) {
+                without_bgp_dsr.insert(name.clone());
+            }
+            if cluster.supports(name, Feature::Gue) {
                 let mine = |peer: &IpAddr| known.iter().find(|it| it.is_ipv4() == peer.is_ipv4());
                 let ways = node.addresses.iter();
                 let ways = ways.filter_map(|peer| Some((*peer, *mine(peer)?)));
@@ -111,6 +127,7 @@ impl Peers {
             }
         }
         (self.there, self.tunnels) = (there, tunnels);
+        self.without_bgp_dsr = without_bgp_dsr;
         Ok(())
     }
 

@@ -384,9 +384,7 @@ impl State {
         let options = &self.options;
         let mut surroundings = snapshot.surroundings(&options.node, attached, local, &options.snat);
         self.links.add_sources(&mut surroundings, options);
-        let peers = self.peers.addresses();
-        surroundings.peers = peers.map(|(name, addr)| (name.clone(), addr)).collect();
-        surroundings.tunnels.clone_from(&self.peers.tunnels);
+        self.peers.describe(&mut surroundings);
         surroundings.seed = options.datapath.seed;
         surroundings.sockets = options.cgroup.is_some();
         surroundings.shared = options.gossip.is_some();

@@ -12,6 +12,7 @@
 //!                           └─► lease, renewed while all is well
 //! ```
 
+mod features;
 mod keeper;
 mod key;
 mod transport;
@@ -32,6 +33,7 @@ use tokio::sync::watch;
 
 use self::keeper::Keeper;
 pub use self::{
+    features::{Feature, Features},
     key::{Key, KeyError},
     transport::Counters,
     words::Words,
@@ -178,7 +180,11 @@ impl Membership {
     ) -> Result<Self, MembershipError> {
         let counters = Arc::<Counters>::default();
         let (view, view_receiver) = watch::channel(View::default());
-        let (words, words_receiver) = watch::channel(Words::default());
+        let (words, words_receiver) = watch::channel(Words {
+            // From the first datagram on, so that no peer takes this node for an older release.
+            features: Features::supported(),
+            ..Words::default()
+        });
         let (seeds, seeds_receiver) = watch::channel(BTreeSet::new());
         let (pulse, pulse_receiver) = watch::channel(Pulse::default());
         let keeper = Keeper {

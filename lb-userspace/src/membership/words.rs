@@ -1,21 +1,29 @@
 //! What a member says of itself: as plain data, and as the keys and values that gossip
 //! carries.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use chitchat::NodeState;
 use serde_json::json;
 
+use super::features::{Feature, Features};
 use crate::{
     desired::Prefixes,
     election::Standing,
     ipam::{DhcpLease, Told},
+    net::Mac,
 };
 
 const READY: &str = "ready";
 const LEAVING: &str = "leaving";
 const HELD: &str = "held";
+/// The only feature key that release dfde454 writes and reads.
 const TUNNELS: &str = "tunnels";
+const FEATURE: &str = "feature/";
+const MAC: &str = "mac/";
 const WITHHELD: &str = "withheld/";
 /// Nodes of former versions elect its node all the same.
 const DOUBTED: &str = "doubted/";
@@ -42,8 +50,10 @@ pub struct Words {
     pub stations: BTreeMap<IpAddr, String>,
     /// For each address that fails its self-test on some node: whether it passes on this one.
     pub self_tests: BTreeMap<IpAddr, bool>,
-    /// Whether it takes packets inside others, which former versions do not.
-    pub tunnels: bool,
+    /// The forwarding behaviours that peers may use towards it.
+    pub features: Features,
+    /// The MAC addresses of its attached interfaces.
+    pub macs: BTreeSet<Mac>,
     /// Those of its interfaces that pools name.
     pub prefixes: Prefixes,
     /// The DHCP leases that it knows, by client.
@@ -65,9 +75,13 @@ impl Words {
         if self.standing.held_down {
             pairs.insert(HELD.to_owned(), String::new());
         }
-        if self.tunnels {
+        if self.features.contains(Feature::Gue) {
             pairs.insert(TUNNELS.to_owned(), String::new());
         }
+        let features = self.features.0.iter();
+        pairs.extend(features.map(|name| (format!("{FEATURE}{name}"), String::new())));
+        let macs = self.macs.iter();
+        pairs.extend(macs.map(|mac| (format!("{MAC}{mac}"), String::new())));
         // A key for each address: a value may not be longer than a datagram.
         let withheld = self.standing.withheld.iter();
         pairs.extend(withheld.map(|ip| (format!("{WITHHELD}{ip}"), String::new())));
@@ -119,13 +133,14 @@ impl Words {
     pub(super) fn read<'a>(pairs: impl Iterator<Item = (&'a str, &'a str)>) -> Self {
         let mut words = Self::default();
         words.standing.starting = true;
+        let mut tunnels = false;
         for (key, value) in pairs {
             let standing = &mut words.standing;
             match key {
                 READY => standing.starting = false,
                 LEAVING => standing.leaving = true,
                 HELD => standing.held_down = true,
-                TUNNELS => words.tunnels = true,
+                TUNNELS => tunnels = true,
                 _ => {
                     if let Some(ip) = key.strip_prefix(CLAIM) {
                         standing.claims.extend(ip.parse::<IpAddr>().ok());
@@ -151,9 +166,16 @@ impl Words {
                     } else if let Some(name) = key.strip_prefix(UNWANTED) {
                         let unwanted = &mut words.allocations.unwanted;
                         unwanted.insert(name.to_owned(), value.to_owned());
+                    } else if let Some(name) = key.strip_prefix(FEATURE) {
+                        words.features.0.insert(name.to_owned());
+                    } else if let Some(mac) = key.strip_prefix(MAC) {
+                        words.macs.extend(Mac::parse(mac));
                     }
                 }
             }
+        }
+        if tunnels && words.features.is_empty() {
+            words.features = Features::implied_by_tunnels();
         }
         words
     }
@@ -161,8 +183,6 @@ impl Words {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use proptest::prelude::*;
 
     use super::*;
@@ -184,10 +204,29 @@ mod tests {
         prop::collection::btree_map("[a-z]{1,5}/[a-z]{1,5}", ".{0,20}", 0..5)
     }
 
+    #[test]
+    fn released_versions_are_recognised_by_their_keys() {
+        let features = |keys: &[&str]| {
+            let words = Words::read(keys.iter().map(|key| (*key, "")));
+            [Feature::Gue, Feature::BgpDsr].map(|feature| words.features.contains(feature))
+        };
+        assert_eq!(features(&["ready"]), [false, false], "4b4955e");
+        assert_eq!(features(&["ready", "tunnels"]), [true, true], "dfde454");
+        let explicit = ["ready", "tunnels", "feature/gue", "feature/unknown"];
+        assert_eq!(features(&explicit), [true, false]);
+        let own = Words {
+            features: Features::supported(),
+            ..Words::default()
+        };
+        assert!(own.pairs().contains_key("tunnels"), "dfde454 reads it");
+    }
+
     proptest! {
         #[test]
         fn what_was_written_is_read(
-            (leaving, held_down, starting, tunnels) in any::<(bool, bool, bool, bool)>(),
+            (leaving, held_down, starting) in any::<(bool, bool, bool)>(),
+            features in prop::collection::btree_set("gue|bgp-dsr|[a-z]{1,5}", 0..4).prop_map(Features),
+            macs in prop::collection::btree_set(any::<[u8; 6]>().prop_map(Mac), 0..3),
             claims in addresses(),
             [withheld, doubted] in [addresses(), addresses()],
             [wanted, unwanted] in [entries(), entries()],
@@ -198,13 +237,13 @@ mod tests {
             let standing = Standing { starting, leaving, held_down, withheld, doubted, claims };
             let leases = wanted.keys().map(|it| (it.clone(), DhcpLease::default())).collect();
             let allocations = Told { wanted, unwanted };
-            let words = Words { standing, allocations, stations, self_tests, tunnels, prefixes, leases };
+            let words = Words { standing, allocations, stations, self_tests, features, macs, prefixes, leases };
             prop_assert_eq!(read(&words), words);
         }
 
         #[test]
         fn whatever_is_said_is_heard_to_an_end(
-            pairs in prop::collection::vec(("(claim/|withheld/|allocation/|unwanted/|station/|prefixes/|lease/)?.{0,20}", ".{0,40}"), 0..8)
+            pairs in prop::collection::vec(("(claim/|withheld/|allocation/|unwanted/|station/|prefixes/|lease/|feature/|mac/)?.{0,20}", ".{0,40}"), 0..8)
         ) {
             Words::read(pairs.iter().map(|(key, value)| (key.as_str(), value.as_str())));
         }

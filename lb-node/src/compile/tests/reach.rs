@@ -46,6 +46,22 @@ fn where_a_backend_is_decides_its_mode() {
 }
 
 #[test]
+fn a_peer_without_bgp_dsr_gets_frames_only_if_the_author_chose_dsr() {
+    let surroundings = Surroundings {
+        peers: [("nuc02".to_owned(), [192, 168, 56, 102].into())].into(),
+        without_bgp_dsr: ["nuc02".to_owned()].into(),
+        ..Surroundings::default()
+    };
+    for (chosen, expected) in [(false, Mode::Nat), (true, Mode::Dsr)] {
+        let mut desired = placed(Some("nuc02"), Mode::Dsr);
+        let services = &mut desired.services;
+        services.change(|_, _| true, |_, service| service.chosen.mode = chosen);
+        let image = compile(&desired, &surroundings, &InUse::default()).expect("fits");
+        assert_eq!(image.backends[&1].mode(), expected);
+    }
+}
+
+#[test]
 fn a_node_behind_routers_is_a_peer_by_an_address_of_the_packets_family() {
     let desired = placed(Some("nuc04"), Mode::Dsr);
     let [v4, own]: [IpAddr; 2] = [[10, 20, 0, 104].into(), [192, 168, 56, 101].into()];

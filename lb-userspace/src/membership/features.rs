@@ -1,0 +1,65 @@
+//! Forwarding behaviours that need support from the receiving node.
+//!
+//! Every node announces the features it supports, one gossip key each. A node uses a feature
+//! towards a peer only after that peer has announced it, so releases can be mixed in one group.
+//! To add one, add a variant to [`Feature`], and check it in `agent/peers.rs`.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+/// A behaviour that one node uses towards another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Feature {
+    /// The node decapsulates packets that peers send in GUE.
+    Gue,
+    /// The node accepts DSR frames for a Service that is in mode `dsr` only because BGP advertises
+    /// it. Release 4b4955e ignores BGP objects, and drops such frames.
+    BgpDsr,
+}
+
+impl Feature {
+    const ALL: [Self; 2] = [Self::Gue, Self::BgpDsr];
+
+    /// Returns the name used in gossip and in `state.json`. Released names never change.
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Gue => "gue",
+            Self::BgpDsr => "bgp-dsr",
+        }
+    }
+}
+
+/// The features of one node, by name. Unknown names from later releases are kept.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Features(pub(super) BTreeSet<String>);
+
+impl Features {
+    /// Returns the features of this release.
+    pub fn supported() -> Self {
+        Feature::ALL.into_iter().collect()
+    }
+
+    /// Returns the features of release dfde454, which announces only the key `tunnels`.
+    pub fn implied_by_tunnels() -> Self {
+        [Feature::Gue, Feature::BgpDsr].into_iter().collect()
+    }
+
+    /// Checks whether the node supports `feature`.
+    pub fn contains(&self, feature: Feature) -> bool {
+        self.0.contains(feature.name())
+    }
+
+    /// Checks whether the node has announced no feature at all.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+impl FromIterator<Feature> for Features {
+    fn from_iter<I: IntoIterator<Item = Feature>>(features: I) -> Self {
+        let names = features.into_iter().map(Feature::name);
+        Self(names.map(str::to_owned).collect())
+    }
+}
