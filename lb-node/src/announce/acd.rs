@@ -10,20 +10,13 @@ use std::{
 
 use tokio::{task::JoinSet, time::timeout};
 
-use super::{
-    Claims,
-    discovery::{Protocol, probe},
-    socket::LinkSocket,
-    supervisor::carries,
-};
+use super::{Claims, discovery::Protocol, prober::Prober, supervisor::carries};
 use crate::net::{Link, Mac};
 
 /// How often each address is asked for: a frame may be lost.
 const ROUNDS: usize = 3;
 /// How long to listen after each round. The RFC takes seconds, for hosts on slow links.
 const ROUND: Duration = Duration::from_millis(100);
-/// More than a frame of either protocol takes.
-const FRAME: usize = 512;
 
 /// Asks on these interfaces who has the addresses; gives the stations that answer.
 pub async fn stations(asked: &Claims, links: &BTreeMap<u32, Link>) -> BTreeMap<IpAddr, Mac> {
@@ -59,26 +52,18 @@ async fn on_link(
     own: BTreeSet<Mac>,
 ) -> io::Result<BTreeMap<IpAddr, Mac>> {
     let mut found = BTreeMap::new();
-    let Some(mac) = link.mac.filter(|_| !asked.is_empty()) else {
+    if asked.is_empty() {
         return Ok(found);
-    };
-    let socket = LinkSocket::open(&link.name, link.index, protocol.frames())?;
-    let mut buffer = [0; FRAME];
+    }
+    let prober = Prober::open(&link, protocol)?;
     for _ in 0..ROUNDS {
         for vip in asked.iter().filter(|it| !found.contains_key(*it)) {
-            match socket.send(&probe(mac, *vip)) {
-                // The next round asks again.
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                sent => sent?,
-            }
+            prober.send_probe(*vip, None)?;
         }
         let listen = async {
             while found.len() < asked.len() {
-                let length = socket.receive(&mut buffer).await?;
-                if let Some((sender, ip)) = protocol.hear(mac, &buffer[..length])
-                    && asked.contains(&ip)
-                    && !own.contains(&sender)
-                {
+                let (sender, ip) = prober.receive_reply().await?;
+                if asked.contains(&ip) && !own.contains(&sender) {
                     found.insert(ip, sender);
                 }
             }

@@ -17,7 +17,9 @@ mod arp;
 mod burst;
 mod discovery;
 mod groups;
+mod monitor;
 mod ndp;
+mod prober;
 mod socket;
 mod speaker;
 mod status;
@@ -36,9 +38,10 @@ pub(crate) use self::socket::LinkSocket;
 use self::status::Table;
 pub use self::{
     acd::stations,
+    monitor::{Departure, Monitor},
     status::{AnnounceState, AnnounceStatus, SkipReason},
 };
-use crate::net::{Link, NetError, Network};
+use crate::net::{Link, Mac, NetError, Network};
 
 /// What is claimed where: virtual IP → indices of interfaces.
 pub type Claims = BTreeMap<IpAddr, BTreeSet<u32>>;
@@ -128,6 +131,16 @@ impl Announcer {
             self.shared.table().repeat(addresses);
             self.shared.claims.send_modify(|_| {});
         }
+    }
+
+    /// Checks whether [`Self::take_conflicts`] would return anything.
+    pub fn has_conflicts(&self) -> bool {
+        !self.shared.table().conflicts.is_empty()
+    }
+
+    /// Returns the claimed addresses that another station has used since the last call.
+    pub fn take_conflicts(&self) -> BTreeMap<IpAddr, Mac> {
+        std::mem::take(&mut self.shared.table().conflicts)
     }
 
     /// Every claim, by address and interface, with what came of it, and what the program

@@ -80,6 +80,12 @@ pub(super) fn probe(own: Mac, vip: Ipv6Addr) -> Vec<u8> {
     frame(own, group(vip), nobody, SOLICITATION, 0, &vip.octets())
 }
 
+/// Builds the solicitation of ordinary address resolution (RFC 4861, section 7.2.2).
+pub(super) fn solicitation(own: Mac, source: Ipv6Addr, target: Ipv6Addr) -> Vec<u8> {
+    let body = [&target.octets()[..], &[SOURCE_LINK, 1], &own.0].concat();
+    frame(own, group(target), source, SOLICITATION, 0, &body)
+}
+
 /// An unsolicited advertisement (RFC 4861, section 7.2.6) to all nodes.
 pub(super) fn announcement(own: Mac, vip: Ipv6Addr) -> Vec<u8> {
     let body = [&vip.octets()[..], &[TARGET_LINK, 1], &own.0].concat();

@@ -184,6 +184,7 @@ impl Speaker {
         let Some(claimed) = self.claimed.get_mut(&vip) else {
             return;
         };
+        self.shared.table().conflicts.insert(vip, sender);
         let conflicts = 1 + claimed.counters.conflicts.fetch_add(1, Relaxed);
         let now = Instant::now();
         if claimed

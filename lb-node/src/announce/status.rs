@@ -98,6 +98,8 @@ pub(super) struct Counters {
 pub(super) struct Table {
     /// The Ethernet addresses of all interfaces of this host.
     pub(super) own_macs: BTreeSet<Mac>,
+    /// The last other station that used each claimed address, until the agent takes the entries.
+    pub(super) conflicts: BTreeMap<IpAddr, Mac>,
     /// Names by index, also of interfaces that are gone while something is claimed
     /// on them.
     names: BTreeMap<u32, String>,

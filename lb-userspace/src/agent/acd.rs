@@ -1,5 +1,9 @@
 //! Addresses that a Service cannot have: before this node claims one that no node of Naru has, it asks
 //! the LAN whether a station does (address conflict detection).
+//!
+//! A station that is a node of the cluster is no conflict: MetalLB's speaker runs there during a
+//! migration. The Service keeps its address, and the elected node polls the speaker and takes over
+//! when it stops. A node that has the address already keeps it, and announces it again then.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,17 +13,15 @@ use std::{
 
 use tokio::task::JoinHandle;
 
-use super::{cluster::Cluster, links::Links};
+use super::{cluster::Cluster, links::Links, wanted::Wanted};
 use crate::{
-    announce::{self, Carries, Claims},
+    announce::{self, Announcer, Carries, Claims, Departure, Monitor},
     desired::Desired,
     net::{Link, Mac, Snapshot},
 };
 
 /// How long a station that has answered is taken to be there.
 const AGAIN: Duration = Duration::from_secs(5);
-/// The same for one that is a node: it may hand the address over.
-const SOON: Duration = Duration::from_secs(1);
 /// Addresses that are asked for at a time: each takes three frames to everybody.
 const AT_ONCE: usize = 256;
 
@@ -36,14 +38,31 @@ pub(super) struct Acd {
     /// All addresses of this host.
     hosts: BTreeSet<IpAddr>,
     asking: Option<Asking>,
+    /// The addresses that Services had when this agent began to announce.
+    initial: Option<BTreeSet<IpAddr>>,
+    /// Addresses that this node announces, and another program on another node does too.
+    rivals: BTreeMap<IpAddr, (Mac, String)>,
+    /// Polls the rivals, and the stations that are or may be nodes.
+    monitor: Monitor,
+    /// Addresses that a node has just stopped answering for, with its name if that is known.
+    released: BTreeMap<IpAddr, Option<String>>,
 }
 
 #[derive(Debug)]
 struct Station {
     mac: Mac,
     heard: Instant,
-    /// The node that it is, one that gossip does not reach: that has no address of somebody else's.
-    node: Option<String>,
+    kind: StationKind,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum StationKind {
+    /// A node, on which a program other than a known agent answers.
+    Node(String),
+    /// Possibly a node: the MAC addresses of some nodes are not known yet.
+    Unidentified,
+    /// A machine outside the cluster, so no Service can have the address.
+    Foreign,
 }
 
 /// A question that is under way.
@@ -52,10 +71,15 @@ struct Asking {
     answer: JoinHandle<BTreeMap<IpAddr, Mac>>,
 }
 
-/// Who has answered of those that were asked for.
-pub(super) struct Answer {
-    asked: Claims,
-    stations: BTreeMap<IpAddr, Mac>,
+/// The result of probing the LAN.
+pub(super) enum Answer {
+    /// The stations that replied to the probes for `asked`.
+    Probed {
+        asked: Claims,
+        stations: BTreeMap<IpAddr, Mac>,
+    },
+    /// Monitored stations have stopped answering.
+    Departed(BTreeMap<IpAddr, Departure>),
 }
 
 impl Acd {
@@ -69,15 +93,22 @@ impl Acd {
 
     /// Waits for the answer to a question, for ever where there is none. Cancel safe.
     pub(super) async fn answered(&mut self) -> Answer {
-        let Some(asking) = &mut self.asking else {
-            return std::future::pending().await;
+        let probed = async {
+            match &mut self.asking {
+                Some(asking) => (&mut asking.answer).await,
+                None => std::future::pending().await,
+            }
         };
-        let stations = (&mut asking.answer).await.unwrap_or_else(|error| {
+        let stations = tokio::select! {
+            stations = probed => stations,
+            departures = self.monitor.next_departures() => return Answer::Departed(departures),
+        };
+        let stations = stations.unwrap_or_else(|error| {
             tracing::error!("probing the LAN for an address: {error}");
             BTreeMap::new()
         });
         let asked = self.asking.take().map(|it| it.asked).unwrap_or_default();
-        Answer { asked, stations }
+        Answer::Probed { asked, stations }
     }
 
     /// Forgets what was asked on links that have been down since: another network may be behind them.
@@ -105,14 +136,14 @@ impl Acd {
         let stations = self.stations.iter();
         // One on another interface is no reason to take a service's address away.
         let stations =
-            stations.filter(|(ip, it)| it.node.is_none() && !self.clear.contains_key(ip));
+            stations.filter(|(ip, station)| station.is_foreign() && !self.clear.contains_key(ip));
         stations.map(|(ip, it)| (*ip, it.mac.to_string())).collect()
     }
 
-    /// Whether a station is to be asked for again.
-    pub(super) fn is_due(&self) -> bool {
+    /// Checks whether a station is to be probed again, or the announcer has seen a conflict.
+    pub(super) fn is_due(&self, announcer: &Announcer) -> bool {
         let mut stations = self.stations.values();
-        self.asking.is_none() && stations.any(Station::is_doubtful)
+        self.asking.is_none() && stations.any(Station::is_doubtful) || announcer.has_conflicts()
     }
 
     /// Takes note of the host's own networks.
@@ -146,10 +177,20 @@ impl Acd {
         nodes: impl FnOnce() -> BTreeMap<IpAddr, String>,
     ) -> Claims {
         let everywhere = links.client_facing();
+        self.initial.get_or_insert_with(|| there.clone());
         self.clear.retain(|ip, _| there.contains(ip));
         for ip in known.copied().chain(self.hosts.iter().copied()) {
             self.clear.entry(ip).or_default().extend(&everywhere);
         }
+        // Only the elected node waits for another node to release an address.
+        self.stations.retain(|ip, station| {
+            let is_clear = |on| {
+                self.clear
+                    .get(ip)
+                    .is_some_and(|clear| clear.is_superset(on))
+            };
+            station.is_foreign() || claims.get(ip).is_some_and(|on| !is_clear(on))
+        });
         let stations = self.stations.keys();
         let mut ask: Claims = stations.map(|ip| (*ip, everywhere.clone())).collect();
         claims.retain(|ip, on| {
@@ -180,9 +221,78 @@ impl Acd {
         claims
     }
 
+    /// Records the `conflicts` that other members cause without claiming the address by gossip, and
+    /// forgets rivals for addresses that this node no longer `claims`.
+    pub(super) fn track_rivals(
+        &mut self,
+        conflicts: BTreeMap<IpAddr, Mac>,
+        claims: &Claims,
+        cluster: &Cluster,
+    ) {
+        for (ip, mac) in conflicts {
+            if let Some((node, member)) = cluster.member_with_mac(mac)
+                && !member.words.standing.claims.contains(&ip)
+            {
+                self.rivals.insert(ip, (mac, node.clone()));
+            }
+        }
+        self.rivals.retain(|ip, _| claims.contains_key(ip));
+    }
+
+    /// Polls the nodes that answer for addresses which this node is elected for. Returns the
+    /// addresses that were released since the last call, each with the node that had it.
+    pub(super) fn monitor_nodes(&mut self, links: &Links) -> BTreeMap<IpAddr, Option<String>> {
+        let nodes = self.stations.iter();
+        let nodes = nodes.filter(|(_, station)| !station.is_foreign());
+        let nodes = nodes.map(|(ip, station)| (*ip, station.mac));
+        let rivals = self.rivals.iter().map(|(ip, (mac, _))| (*ip, *mac));
+        let targets = rivals.chain(nodes).collect();
+        self.monitor
+            .set_targets(&targets, &links.client_facing(), &links.all);
+        std::mem::take(&mut self.released)
+    }
+
     /// Takes over what the LAN has answered.
-    pub(super) fn note(&mut self, answer: Answer, nodes: &BTreeMap<IpAddr, String>) {
-        let Answer { asked, stations } = answer;
+    pub(super) fn note(
+        &mut self,
+        answer: Answer,
+        cluster: &Cluster,
+        wanted: &Wanted,
+        links: &Links,
+    ) {
+        match answer {
+            Answer::Probed { asked, stations } => {
+                self.record_replies(asked, &stations, cluster, wanted);
+            }
+            Answer::Departed(departures) => self.record_departures(departures, links),
+        }
+    }
+
+    fn record_departures(&mut self, departures: BTreeMap<IpAddr, Departure>, links: &Links) {
+        for (ip, departure) in departures {
+            let rival = self.rivals.remove(&ip).map(|(_, node)| node);
+            let node = match self.stations.remove(&ip).map(|station| station.kind) {
+                Some(StationKind::Node(node)) => Some(node),
+                _ => rival,
+            };
+            // An address that has moved is probed like a new one, which identifies its station.
+            if departure == Departure::Released {
+                tracing::info!("{ip}: no other host answers for it any more");
+                self.clear.entry(ip).or_default().extend(links.client_facing());
+                self.released.insert(ip, node);
+            }
+        }
+    }
+
+    fn record_replies(
+        &mut self,
+        asked: Claims,
+        stations: &BTreeMap<IpAddr, Mac>,
+        cluster: &Cluster,
+        wanted: &Wanted,
+    ) {
+        let awaits_agents = cluster.awaits_agents(wanted);
+        let nodes = cluster.addresses(wanted);
         let nodes = nodes
             .iter()
             .filter_map(|(ip, node)| Some((*stations.get(ip)?, node)));
@@ -195,10 +305,21 @@ impl Acd {
                 self.clear.entry(ip).or_default().extend(on);
                 continue;
             };
+            let member = cluster.member_with_mac(mac).map(|(name, _)| name);
+            let is_initial = self
+                .initial
+                .as_ref()
+                .is_some_and(|initial| initial.contains(&ip));
+            let kind = match member.or(nodes.get(&mac).copied()) {
+                Some(node) => StationKind::Node(node.clone()),
+                // A node need not answer for its own address on this link, or with this MAC address.
+                None if awaits_agents && is_initial => StationKind::Unidentified,
+                None => StationKind::Foreign,
+            };
             let station = Station {
                 mac,
                 heard: Instant::now(),
-                node: nodes.get(&mac).copied().cloned(),
+                kind,
             };
             let text = station.text(ip, self.clear.contains_key(&ip));
             let known = self.stations.insert(ip, station);
@@ -234,9 +355,13 @@ fn has_it(mac: &str) -> String {
 }
 
 impl Station {
+    fn is_foreign(&self) -> bool {
+        self.kind == StationKind::Foreign
+    }
+
+    /// Checks whether the LAN is to be probed again. The monitor polls nodes instead.
     fn is_doubtful(&self) -> bool {
-        let time = if self.node.is_some() { SOON } else { AGAIN };
-        self.heard.elapsed() >= time
+        !matches!(self.kind, StationKind::Node(_)) && self.heard.elapsed() >= AGAIN
     }
 
     /// Why this node does not announce an address, or not on every interface.
@@ -246,12 +371,12 @@ impl Station {
             true => "not announced on every interface",
             false => "not announced",
         };
-        match &self.node {
-            Some(node) => format!(
+        match &self.kind {
+            StationKind::Node(node) => format!(
                 "{ip} is {lacks}: node {node} answers for it, but no agent there announces it; stop \
                  what does, such as MetalLB's speaker, or check gossip"
             ),
-            None => format!(
+            StationKind::Unidentified | StationKind::Foreign => format!(
                 "{ip} is {lacks}: the host with the hardware address {mac} uses it; choose another \
                  address, or, if a router answers ARP for every address, start the agent with \
                  --no-conflict-detection"

@@ -56,7 +56,7 @@ impl State {
             cluster: &self.cluster,
             there: &there,
         };
-        let (mut claims, again) = self.ownership.elect(&ballot);
+        let (mut claims, mut again) = self.ownership.elect(&ballot);
         // Before that an answer would count that came while nobody could hear the question.
         let announces = self.options.announce && self.cluster.is_settled();
         if self.options.detect_conflicts && announces {
@@ -65,13 +65,25 @@ impl State {
             let nodes = || self.cluster.addresses(&self.wanted);
             claims = self.acd.clear(claims, &there, known, &self.links, nodes);
         }
+        let conflicts = self.announcer.take_conflicts();
+        self.acd.track_rivals(conflicts, &claims, &self.cluster);
+        let released = self.acd.monitor_nodes(&self.links);
         let former = &self.ownership.claims;
+        // Neighbour caches point to the node that has stopped answering.
+        again.extend(released.keys().filter(|ip| former.contains_key(*ip)));
         let gained = claims.keys().filter(|ip| !former.contains_key(*ip));
         let mut gained: BTreeSet<IpAddr> = gained.chain(&again).copied().collect();
         let formers = self.datapath.formers();
         let mut formers = self
             .ownership
             .formers(formers, &claims, &gained, &self.peers, &ballot);
+        for (ip, node) in released.iter().filter(|(ip, _)| claims.contains_key(*ip)) {
+            // That node's agent holds the flow entries of the connections that began there.
+            let previous = node
+                .as_ref()
+                .and_then(|node| self.peers.address_for(node, *ip));
+            formers.extend(previous.map(|previous| (*ip, previous)));
+        }
         let told = self.told(&there);
         for ip in self.routers.gain(&told) {
             // Others have had it, as routers spread connections over all.
@@ -278,8 +290,8 @@ impl State {
 
     /// Goes by what the LAN has answered.
     pub(super) async fn answered(&mut self, answer: Answer) {
-        let nodes = self.cluster.addresses(&self.wanted);
-        self.acd.note(answer, &nodes);
+        self.acd
+            .note(answer, &self.cluster, &self.wanted, &self.links);
         if self.reconsider() {
             self.reconcile().await;
         } else {
@@ -303,7 +315,9 @@ impl State {
             .as_ref()
             .map(|it| prefixes::named(&self.prefixes, it));
         let attached = self.links.attached();
-        let macs = attached.iter().filter_map(|index| self.links.all.get(index));
+        let macs = attached
+            .iter()
+            .filter_map(|index| self.links.all.get(index));
         membership.say(Words {
             standing: members.remove(&self.options.node).unwrap_or_default(),
             allocations: Told::new(&self.memory.addresses, wants),

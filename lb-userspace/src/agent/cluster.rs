@@ -14,12 +14,16 @@ use crate::{
     election::Standing,
     ipam::{Authority, Heard, Ledger, Told},
     membership::{self, Feature, Features, LEASE, Member, Membership, View, Words},
+    net::Mac,
     source::Source,
 };
 
 /// How long a node waits for others that its source knows before it gives addresses out
 /// alone: longer than a switch takes to let a port through.
 const LONELY: Duration = Duration::from_secs(60);
+
+/// How long after this agent's start the other pods of a new DaemonSet are still expected.
+const ROLLOUT: Duration = Duration::from_secs(120);
 
 /// How nodes that share virtual IPs find and trust each other.
 #[derive(Clone, Debug)]
@@ -183,6 +187,24 @@ impl Cluster {
         let met = self.met.iter().map(|(name, it)| (it.ip(), name));
         let others = known.chain(met).filter(|(_, name)| !self.is_me(name));
         others.map(|(ip, name)| (ip, name.clone())).collect()
+    }
+
+    /// Finds the other member that has an interface with this MAC address.
+    pub(super) fn member_with_mac(&self, mac: Mac) -> Option<(&String, &Member)> {
+        let mut others = self.others();
+        others.find(|(_, member)| member.words.macs.contains(&mac))
+    }
+
+    /// Checks whether a Kubernetes node may have an agent that has yet to start, and to gossip the
+    /// node's MAC addresses.
+    pub(super) fn awaits_agents(&self, wanted: &Wanted) -> bool {
+        let has_macs = |name: &String| {
+            let member = self.view.members.get(name);
+            self.is_me(name) || member.is_some_and(|member| !member.words.macs.is_empty())
+        };
+        self.gives
+            && self.started.elapsed() < ROLLOUT
+            && !wanted.nodes().all(|(name, _)| has_macs(name))
     }
 
     /// Whether a node runs Naru, as far as this one can know.

@@ -229,7 +229,7 @@ impl State {
         let failed = self.in_force.may_have_room() || !self.warnings.failures.is_empty();
         if gives || silent || failed || detached || self.warnings.is_due() {
             self.reconcile().await;
-        } else if news || self.ownership.awaits() || self.acd.is_due() {
+        } else if news || self.ownership.awaits() || self.acd.is_due(&self.announcer) {
             self.claim();
         }
     }

@@ -7,6 +7,7 @@
 //! to say is compared with what they say. A write holds only for the version that was read: what
 //! somebody else wrote meanwhile comes by the watch, and is worked out again.
 
+mod coexistence;
 mod gateways;
 mod lan;
 mod lease;
@@ -14,7 +15,11 @@ mod plan;
 mod settled;
 mod write;
 
-use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
+use std::{
+    collections::BTreeMap,
+    net::SocketAddr,
+    time::{Duration, Instant},
+};
 
 use anyhow::Context;
 use kube::runtime::{utils::Backoff, watcher::DefaultBackoff};
@@ -25,6 +30,7 @@ use tokio::{
 };
 
 use self::{
+    coexistence::Coexistence,
     lan::{Findings, LOOK, Lan},
     lease::{Candidate, Seat},
     plan::Event,
@@ -144,6 +150,7 @@ async fn lead(
 #[derive(Default)]
 struct Office {
     ledger: Ledger,
+    coexistence: Coexistence,
     refused: BTreeMap<BalancerName, Refusal>,
     /// What agents had found out.
     findings: Findings,
@@ -188,6 +195,7 @@ impl Office {
             .filter(|(node, _)| desired.nodes.contains_key(*node));
         desired.unusable = there.flat_map(|(_, it)| it.clone()).collect();
         desired.learned.clone_from(&findings.learned);
+        self.coexistence.observe(services(), &mut self.ledger);
         let assignment = ipam::assign(&desired, &self.ledger, Authority::This);
         for change in &assignment.changes {
             tracing::info!("{change}");
@@ -210,9 +218,12 @@ impl Office {
             }
         }
         let pools = plan::pools(scene.pools.iter().map(|it| &it.object), &assignment);
-        let mut failures = writer
-            .services(plan::services(services(), &assignment))
-            .await;
+        let mut writes = plan::services(services(), &assignment);
+        let postponed = self
+            .coexistence
+            .postpone_contested(&mut writes, Instant::now());
+        let (written, mut failures) = writer.services(writes).await;
+        self.coexistence.record_writes(&written, Instant::now());
         failures.extend(writer.pools(pools).await);
         failures.extend(gateways::write(writer.client(), &scene.gateways, &assignment).await);
         for (event, failure) in writer.tell(events).await {
@@ -223,7 +234,7 @@ impl Office {
             tracing::warn!("{failure}; trying again");
         }
         self.failures = failures;
-        if self.failures.is_empty() {
+        if self.failures.is_empty() && !postponed {
             let scene = scene.clone();
             self.settled = Some(Settled::new(scene, assignment));
         }

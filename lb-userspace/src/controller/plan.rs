@@ -44,6 +44,22 @@ pub(super) struct Write {
     pub(super) event: Option<Event>,
 }
 
+impl Write {
+    /// Returns the name of the Service that is written.
+    pub(super) fn balancer(&self) -> BalancerName {
+        BalancerName(format!("{}/{}", self.namespace, self.name))
+    }
+
+    /// Returns the addresses that the write puts into a Service's status.
+    pub(super) fn addresses(&self) -> BTreeSet<IpAddr> {
+        let ingress = self.patch["status"]["loadBalancer"]["ingress"].as_array();
+        let entries = ingress.into_iter().flatten();
+        entries
+            .filter_map(|entry| entry["ip"].as_str()?.parse().ok())
+            .collect()
+    }
+}
+
 /// Something to tell of an object; of a Service's address as MetalLB tells it.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Event {
@@ -99,7 +115,9 @@ fn write(service: &Service, given: Option<(&BTreeSet<IpAddr>, &str)>) -> Option<
     let before = kubernetes::ingress(service);
     // What we did not give, somebody else may have given.
     let theirs = given.is_none() && annotation(service).is_none();
-    if theirs || before == ingress && annotation(service) == pool {
+    // The order stays as it is: MetalLB's controller would restore its own, and elections go by it.
+    let same = before.len() == ingress.len() && ingress.iter().all(|entry| before.contains(entry));
+    if theirs || same && annotation(service) == pool {
         return None;
     }
     let ips = |at: &[LoadBalancerIngress]| -> BTreeSet<String> {
@@ -112,6 +130,7 @@ fn write(service: &Service, given: Option<(&BTreeSet<IpAddr>, &str)>) -> Option<
         warning: false,
         note: format!("Assigned IP {gets:?}"),
     });
+    let ingress = if same { before.to_vec() } else { ingress };
     let ingress = Some(ingress).filter(|it| !it.is_empty());
     let metadata = &service.metadata;
     Some(Write {
@@ -242,7 +261,7 @@ pub(super) fn pools<'a>(
     writes.collect()
 }
 
-fn name_of(metadata: &ObjectMeta) -> BalancerName {
+pub(super) fn name_of(metadata: &ObjectMeta) -> BalancerName {
     let part = |it: &Option<String>| it.clone().unwrap_or_default();
     BalancerName(format!(
         "{}/{}",

@@ -41,14 +41,15 @@ impl Writer {
         self.client.clone()
     }
 
-    /// Writes into Services, and tells of it; gives what is to be tried again.
-    pub(super) async fn services(&self, writes: Vec<Write>) -> Vec<String> {
+    /// Writes into Services, and tells of it; gives the writes that were accepted, and what is to be
+    /// tried again.
+    pub(super) async fn services(&self, writes: Vec<Write>) -> (Vec<Write>, Vec<String>) {
         self.write::<Service>(writes).await
     }
 
-    /// The same for pools.
+    /// Writes the status of pools. Returns the failures.
     pub(super) async fn pools(&self, writes: Vec<Write>) -> Vec<String> {
-        self.write::<IpAddressPool>(writes).await
+        self.write::<IpAddressPool>(writes).await.1
     }
 
     /// Tells of objects; gives what could not be told, and why.
@@ -63,22 +64,27 @@ impl Writer {
             .await
     }
 
-    async fn write<K>(&self, writes: Vec<Write>) -> Vec<String>
+    async fn write<K>(&self, writes: Vec<Write>) -> (Vec<Write>, Vec<String>)
     where
         K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
             + Clone
             + std::fmt::Debug
             + DeserializeOwned,
     {
-        let written = stream::iter(writes).map(|it| self.one::<K>(it));
-        written
-            .buffer_unordered(AT_ONCE)
-            .filter_map(|it| async { it.err() })
-            .collect()
-            .await
+        let outcomes = stream::iter(writes).map(|write| self.one::<K>(write));
+        let outcomes: Vec<_> = outcomes.buffer_unordered(AT_ONCE).collect().await;
+        let (mut written, mut failures) = (Vec::new(), Vec::new());
+        for outcome in outcomes {
+            match outcome {
+                Ok(accepted) => written.extend(accepted),
+                Err(failure) => failures.push(failure),
+            }
+        }
+        (written, failures)
     }
 
-    async fn one<K>(&self, write: Write) -> Result<(), String>
+    /// Returns the write if it was accepted, and `None` if the object has changed or is gone.
+    async fn one<K>(&self, write: Write) -> Result<Option<Write>, String>
     where
         K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
             + Clone
@@ -90,13 +96,13 @@ impl Writer {
             name,
             patch,
             event,
-        } = write;
+        } = write.clone();
         let api = Api::<K>::namespaced(self.client.clone(), &namespace);
         let (params, patch) = (PatchParams::default(), Patch::Merge(patch));
         match api.patch_status(&name, &params, &patch).await {
             Ok(_) => {}
             // Its watch tells what it is now, or that it is no more.
-            Err(error) if is_conflict(&error) || is_gone(&error) => return Ok(()),
+            Err(error) if is_conflict(&error) || is_gone(&error) => return Ok(None),
             Err(error) => {
                 let (kind, why) = (K::kind(&()), causes(&error));
                 return Err(format!(
@@ -104,14 +110,13 @@ impl Writer {
                 ));
             }
         }
-        match event {
-            // What is not told now is not told: the object says it.
-            Some(event) => self.publish(event).await.or_else(|error| {
-                tracing::warn!("{error}");
-                Ok(())
-            }),
-            None => Ok(()),
+        // What is not told now is not told: the object says it.
+        if let Some(event) = event
+            && let Err(error) = self.publish(event).await
+        {
+            tracing::warn!("{error}");
         }
+        Ok(Some(write))
     }
 
     /// Tells of an object. Each time anew: what counts those that are alike takes no note of what

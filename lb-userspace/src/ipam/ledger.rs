@@ -119,6 +119,11 @@ impl Ledger {
         self.entries.get(name)
     }
 
+    /// Removes a balancer's entry, so that the addresses in its status count again.
+    pub fn remove(&mut self, name: &BalancerName) {
+        self.entries.remove(name);
+    }
+
     /// The entries in use, the oldest first, and last those that somebody changed who was cut off.
     pub(super) fn live(&self) -> Vec<(&BalancerName, &Entry)> {
         let mut live: Vec<_> = self.entries().filter(|(_, it)| !it.released).collect();

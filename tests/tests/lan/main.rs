@@ -54,6 +54,7 @@ mod routers;
 mod self_test;
 mod service;
 mod sockets;
+mod speaker;
 mod status_page;
 mod terminal;
 mod trouble;

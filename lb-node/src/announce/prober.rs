@@ -1,0 +1,80 @@
+//! Sends ARP probes or neighbour solicitations on one interface, and reads the replies.
+
+use std::{
+    io,
+    net::{IpAddr, Ipv6Addr},
+};
+
+use nix::ifaddrs::getifaddrs;
+
+use super::{
+    discovery::{Protocol, probe},
+    ndp,
+    socket::LinkSocket,
+};
+use crate::net::{Link, Mac};
+
+/// Larger than a frame of either protocol.
+const FRAME: usize = 512;
+
+/// A packet socket for one protocol on one interface.
+pub(super) struct Prober {
+    protocol: Protocol,
+    mac: Mac,
+    link_local: Option<Ipv6Addr>,
+    socket: LinkSocket,
+}
+
+impl Prober {
+    /// Opens the socket. Needs CAP_NET_RAW.
+    pub(super) fn open(link: &Link, protocol: Protocol) -> io::Result<Self> {
+        let no_mac = || io::Error::other(format!("{} has no MAC address", link.name));
+        Ok(Self {
+            protocol,
+            mac: link.mac.ok_or_else(no_mac)?,
+            link_local: match protocol {
+                Protocol::Arp => None,
+                Protocol::Ndp => find_link_local(&link.name)?,
+            },
+            socket: LinkSocket::open(&link.name, link.index, protocol.frames())?,
+        })
+    }
+
+    /// Asks who has `ip`: only the station `unicast` if one is given, or else the whole link.
+    pub(super) fn send_probe(&self, ip: IpAddr, unicast: Option<Mac>) -> io::Result<()> {
+        let mut frames = vec![probe(self.mac, ip)];
+        // MetalLB's speaker ignores duplicate address detection, and answers only address resolution.
+        if let (IpAddr::V6(ip), Some(source)) = (ip, self.link_local) {
+            frames.push(ndp::solicitation(self.mac, source, ip));
+        }
+        for mut frame in frames {
+            if let (Some(Mac(mac)), Some(destination)) = (unicast, frame.first_chunk_mut()) {
+                *destination = mac;
+            }
+            match self.socket.send(&frame) {
+                // The next round asks again.
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                sent => sent?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits for a frame in which a station uses an address. Cancel safe.
+    pub(super) async fn receive_reply(&self) -> io::Result<(Mac, IpAddr)> {
+        let mut buffer = [0; FRAME];
+        loop {
+            let length = self.socket.receive(&mut buffer).await?;
+            if let Some(reply) = self.protocol.hear(self.mac, &buffer[..length]) {
+                return Ok(reply);
+            }
+        }
+    }
+}
+
+fn find_link_local(interface: &str) -> io::Result<Option<Ipv6Addr>> {
+    Ok(getifaddrs()?
+        .filter(|entry| entry.interface_name == interface)
+        .filter_map(|entry| Some(entry.address?.as_sockaddr_in6()?.ip()))
+        .find(Ipv6Addr::is_unicast_link_local))
+}
