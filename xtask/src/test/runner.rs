@@ -4,7 +4,7 @@ use std::{panic::resume_unwind, path::Path, thread};
 
 use anyhow::Result;
 
-use super::{cluster, count::Tally, fuzz, kernel, lint, run::Run, tier::Tier, vm};
+use super::{cluster, count::Tally, fuzz, kernel, lint, releases, run::Run, tier::Tier, vm};
 use crate::host::{self, Privilege};
 
 impl Tier {
@@ -41,6 +41,14 @@ impl Tier {
             Self::Cluster => cluster::run(tail),
             Self::Conformance => cluster::conformance(tail),
             Self::Gateway => cluster::gateway(tail),
+            Self::Upgrade => {
+                let programs = host::programs()?;
+                let mut run = Run::of(self)?.by_root().libtest();
+                run.programs(&programs)
+                    .env("NARU_RELEASES", releases::programs()?);
+                // Starting agents keep the cores busy, which would disturb another test's gossip.
+                run.execute(&[&["--test-threads=1".to_owned()], tail].concat())
+            }
             Self::Fuzz => fuzz::tier().map(Into::into),
             Self::Kernel => kernel::run(all, tail),
             Self::Vm => vm::run(tail),

@@ -28,6 +28,8 @@ pub(crate) enum Tier {
     Conformance,
     /// The Gateway API in a cluster, and its conformance suite
     Gateway,
+    /// Upgrades from the released versions, and the way back
+    Upgrade,
     /// Random input to the parsers, led by what of the code it reaches
     Fuzz,
     /// The programs and real network cards, in virtual machines of several kernels
@@ -65,6 +67,7 @@ impl Tier {
             Self::Cluster => 1200,
             Self::Conformance => 7200,
             Self::Gateway => 900,
+            Self::Upgrade => 900,
             Self::Fuzz => 300,
             Self::Kernel => 350,
             Self::Vm => 900,
@@ -76,7 +79,7 @@ impl Tier {
         match self {
             Self::Lint => &[Need::Build, Need::Style, Need::Lint],
             Self::Unit => &[Need::Build],
-            Self::Packet | Self::Model | Self::Lan => &[Need::Build, Need::Lab],
+            Self::Packet | Self::Model | Self::Lan | Self::Upgrade => &[Need::Build, Need::Lab],
             Self::Browser => &[Need::Build, Need::Lab, Need::Browser],
             Self::Cluster | Self::Conformance | Self::Gateway => {
                 &[Need::Build, Need::Lab, Need::ControlPlane, Need::Image]
@@ -96,6 +99,7 @@ impl Tier {
                 | Self::Cluster
                 | Self::Conformance
                 | Self::Gateway
+                | Self::Upgrade
                 | Self::Kernel
         )
     }
@@ -110,6 +114,7 @@ impl Tier {
             Self::Cluster => &["cluster"],
             Self::Conformance => &["conformance"],
             Self::Gateway => &["gateway"],
+            Self::Upgrade => &["upgrade"],
             Self::Kernel => &["packet", "kernel"],
             Self::Vm => &["vm"],
             Self::Lint | Self::Unit | Self::Lan | Self::Fuzz => &[],
