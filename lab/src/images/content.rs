@@ -71,6 +71,10 @@ impl Image {
                 command: &["/nginx-ingress-controller"],
                 ..of(&["tools", "lab", "nginx"], &[])
             },
+            "controller" if name.ends_with("metallb/controller") => {
+                of(&["tools", "metallb-controller"], &["/controller"])
+            }
+            "speaker" => of(&["tools", "metallb-speaker"], &["/speaker"]),
             "coredns" => of(&["tools", "cluster"], &["/coredns"]),
             "echo-basic" => of(&["tools", "echo-basic"], &["/echo-basic"]),
             "hpa-example" => of(&["tools", "lab"], &["/web", "--work-ms", "2"]),
@@ -124,6 +128,8 @@ pub(super) fn layer(name: &str, lab: &Path, programs: &Path) -> Result<Layer> {
                 .text("/localhost.key", 0o644, &pair))
         }
         "echo-basic" => layer.program(&programs.join(name), "/echo-basic"),
+        "metallb-controller" => layer.program(&programs.join("metallb/controller"), "/controller"),
+        "metallb-speaker" => layer.program(&programs.join("metallb/speaker"), "/speaker"),
         "probe" => {
             let name = "regression-issue-74839";
             layer.program(&programs.join(name), &format!("/{name}"))

@@ -7,7 +7,7 @@
 //! | `ingress-nginx/controller` | nginx, configured by Ingress objects |
 //! | `postgres` | PostgreSQL |
 //! | `busybox`, `curl` and other tools | a shell |
-//! | `agnhost`, `coredns`, `echo-basic`, `metrics-server`, `naru` | the program itself |
+//! | `agnhost`, `coredns`, `echo-basic`, `metrics-server`, `naru`, MetalLB's two | the program itself |
 //! | `hpa-example` | as any other, with some milliseconds of work for each request |
 //! | any other | a web server that answers with the pod's name |
 

@@ -107,7 +107,7 @@ impl Deployed {
 
 impl Kube {
     /// Applies everything; returns when all agents answer and pools can be created.
-    pub(super) fn deploy(&self) -> Result<()> {
+    pub fn deploy(&self) -> Result<()> {
         let dir = self.lab.dir().join("naru");
         let deploy = dir.join("deploy");
         fs::create_dir_all(&deploy).map_err(Error::io(deploy.display()))?;

@@ -52,6 +52,8 @@ pub struct KubeOptions {
     pub kube_proxy: KubeProxy,
     /// Whether NetworkPolicies are enforced.
     pub network_policies: bool,
+    /// Whether [`Kube::start`] installs Naru. If not, [`Kube::deploy`] does it later.
+    pub installs_naru: bool,
     /// So many controllers.
     pub controllers: usize,
     /// Further arguments of each agent.
@@ -87,6 +89,7 @@ impl KubeOptions {
             pod_network: PodNetwork::Lab,
             kube_proxy: KubeProxy::None,
             network_policies: false,
+            installs_naru: true,
             controllers: 1,
             args: Vec::new(),
             controller_args: Vec::new(),
@@ -138,7 +141,10 @@ impl Kube {
         for machine in kube.machines.values() {
             kube.wait_node(machine)?;
         }
-        kube.start_neighbours(|| kube.deploy())?;
+        kube.start_neighbours(|| match kube.options.installs_naru {
+            true => kube.deploy(),
+            false => Ok(()),
+        })?;
         Ok(kube)
     }
 

@@ -19,6 +19,7 @@ mod changing;
 mod deploy;
 mod figures;
 mod following;
+mod metallb;
 mod neighbours;
 mod routers;
 mod tutorials;

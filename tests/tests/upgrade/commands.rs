@@ -176,7 +176,8 @@ fn flags(help: &str) -> BTreeMap<String, BTreeSet<String>> {
         {
             let key = match key {
                 "possible values" => "value",
-                "default" | "env" => key,
+                // A default that is described in words may be reworded.
+                "default" | "env" if !list.contains(' ') => key,
                 _ => continue,
             };
             facts.extend(list.split(", ").map(|value| format!("{key} {value}")));
