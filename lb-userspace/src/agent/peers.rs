@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     datapath::Datapath,
-    desired::{Desired, Surroundings},
+    desired::{Desired, Endpoint, Service, Surroundings},
     membership::Feature,
     net::{Known, NetError, Network, RouteKind},
 };
@@ -65,6 +65,16 @@ impl Peers {
         surroundings
             .without_bgp_dsr
             .clone_from(&self.without_bgp_dsr);
+    }
+
+    /// Returns the mode that `service` asks for towards an endpoint on another node, given that
+    /// node's features.
+    pub(super) fn remote_mode(&self, service: &Service, endpoint: &Endpoint) -> Mode {
+        let lacks_feature = |node| self.without_bgp_dsr.contains(node);
+        match !service.chosen.mode && endpoint.node.as_ref().is_some_and(lacks_feature) {
+            true => Mode::Nat,
+            false => service.elsewhere,
+        }
     }
 
     /// Whether packets to some node travel inside others.

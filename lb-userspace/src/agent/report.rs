@@ -188,9 +188,8 @@ impl State {
             for (&address, endpoint) in &service.endpoints {
                 // None where no frontend is of its family.
                 let ways = known.get(&(address, protocol as u8)).into_iter().flatten();
-                let Some(&(index, entry)) =
-                    ways.max_by_key(|(_, it)| it.mode() == service.elsewhere)
-                else {
+                let mode = self.peers.remote_mode(service, endpoint);
+                let Some(&(index, entry)) = ways.max_by_key(|(_, it)| it.mode() == mode) else {
                     continue;
                 };
                 backends.push(Backend {

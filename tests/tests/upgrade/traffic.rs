@@ -95,9 +95,10 @@ fn check(connections: &mut Vec<Connection>, kind: &str) -> Vec<String> {
             Ok(pod) => format!("answered by {pod}"),
             Err(error) => error.to_string(),
         };
-        let Connection { target, pod, .. } = connection;
+        let Connection { target, pod, .. } = &connection;
+        let client = connection.socket.local_addr().unwrap().as_socket().unwrap();
         faults.push(format!(
-            "{}: {kind} connection to {pod}: {fault}",
+            "{}: {kind} connection from {client} to {pod}: {fault}",
             target.name
         ));
         false
@@ -169,6 +170,6 @@ impl Traffic {
             is_done.then_some(faults).ok_or(rounds)
         });
         faults.extend(check(&mut self.idle, "idle"));
-        assert!(faults.is_empty(), "{step}: {faults:#?}");
+        assert!(faults.is_empty(), "{step}, after {enough} rounds: {faults:#?}");
     }
 }
