@@ -278,7 +278,10 @@ impl Acd {
             // An address that has moved is probed like a new one, which identifies its station.
             if departure == Departure::Released {
                 tracing::info!("{ip}: no other host answers for it any more");
-                self.clear.entry(ip).or_default().extend(links.client_facing());
+                self.clear
+                    .entry(ip)
+                    .or_default()
+                    .extend(links.client_facing());
                 self.released.insert(ip, node);
             }
         }

@@ -170,6 +170,9 @@ impl Traffic {
             is_done.then_some(faults).ok_or(rounds)
         });
         faults.extend(check(&mut self.idle, "idle"));
-        assert!(faults.is_empty(), "{step}, after {enough} rounds: {faults:#?}");
+        assert!(
+            faults.is_empty(),
+            "{step}, after {enough} rounds: {faults:#?}"
+        );
     }
 }
