@@ -123,9 +123,9 @@ impl Observer {
         }
     }
 
-    /// Asserts that no address was silent for longer than a second.
-    #[track_caller]
-    fn finish(self, step: &str) {
+    /// Describes the silences that were longer than a second.
+    #[must_use]
+    fn finish(self, step: &str) -> Vec<String> {
         let end = self.began.elapsed();
         let longest_gap = |mut times: Vec<Duration>| {
             times.extend([Duration::ZERO, end]);
@@ -158,8 +158,11 @@ impl Observer {
             arp.0.as_millis(),
             tcp.0.as_millis()
         ));
-        assert!(arp.0 <= LONGEST_SILENCE, "{step}: no ARP reply: {arp:?}");
-        assert!(tcp.0 <= LONGEST_SILENCE, "{step}: no connection: {tcp:?}");
+        [("ARP reply", arp), ("connection", tcp)]
+            .into_iter()
+            .filter(|(_, (gap, _))| *gap > LONGEST_SILENCE)
+            .map(|(what, (gap, ip))| format!("{step}: no {what} from {ip} for {gap:?}"))
+            .collect()
     }
 }
 
@@ -257,17 +260,19 @@ fn no_address_is_silent_or_lost_on_the_way_from_metallb_and_back() {
         &kube,
         "-n naru-system rollout status deployment/naru-controller --timeout=100s",
     );
-    wait("Naru waits for the speaker on another node", || {
+    // If an agent on the speaker's node starts first, it claims the address and hands it over.
+    wait("Naru waits for the speaker, or announces beside it", || {
         let status = kube.agent(&elected).unwrap().json(&["status"]).unwrap();
         let warnings = status["warnings"].to_string();
-        dual_stack
-            .iter()
-            .all(|ip| warnings.contains(&format!("{ip} is not announced: node")))
+        dual_stack.iter().all(|&ip| {
+            warnings.contains(&format!("{ip} is not announced: node"))
+                || announces(&kube, &elected, ip)
+        })
     });
     assert_no_fight(&kube);
     assert_eq!(assigned(&kube), before);
     assert_eq!(definition(), generation);
-    observer.finish("installing Naru beside MetalLB");
+    let mut silences = observer.finish("installing Naru beside MetalLB");
 
     // Both controllers race for new Services. They disagree for good about the broadcast address.
     let new = ["d", "c", "b", "a"];
@@ -298,14 +303,14 @@ fn no_address_is_silent_or_lost_on_the_way_from_metallb_and_back() {
         });
     }
     sleep(Duration::from_secs(6));
-    observer.finish("stopping MetalLB");
+    silences.extend(observer.finish("stopping MetalLB"));
     assert_eq!(assigned(&kube), before);
 
     let observer = Observer::start(&kube, &addresses);
     start_metallb(&kube, &elected);
     assert_no_fight(&kube);
     assert_eq!(assigned(&kube), before);
-    observer.finish("starting MetalLB beside Naru");
+    silences.extend(observer.finish("starting MetalLB beside Naru"));
 
     let observer = Observer::start(&kube, &addresses);
     kubectl(
@@ -314,8 +319,9 @@ fn no_address_is_silent_or_lost_on_the_way_from_metallb_and_back() {
     );
     // Longer than a stopped agent's program would go on answering ARP.
     sleep(Duration::from_secs(12));
-    observer.finish("removing Naru");
+    silences.extend(observer.finish("removing Naru"));
     assert_eq!(assigned(&kube), before);
     kube.lab().node("client").ip("neigh flush all").unwrap();
     assert!(addresses.iter().all(|ip| is_served(*ip)));
+    assert!(silences.is_empty(), "{silences:#?}");
 }
