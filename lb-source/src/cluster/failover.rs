@@ -191,7 +191,7 @@ pub(super) async fn store_addresses(client: Client, state_dir: &Path) {
             );
         }
     }
-    std::future::pending().await
+    std::future::pending::<()>().await;
 }
 
 fn slice_addresses(slice: &EndpointSlice) -> BTreeSet<SocketAddr> {

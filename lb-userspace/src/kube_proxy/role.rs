@@ -10,6 +10,7 @@ const WARM_UP: Duration = Duration::from_secs(5);
 /// A program that serves cluster IPs and node ports. The serialized names are stored on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
+#[allow(clippy::enum_variant_names, reason = "kube-proxy is a name")]
 pub(super) enum Proxy {
     Naru,
     KubeProxy,
