@@ -25,10 +25,9 @@ pub const WEAK_ORDER: &str = "WEAK_ORDER";
 
 /// The default seed: every node computes the same tables and hashes without being told.
 pub const DEFAULT_SEED: u64 = 0x6e61_7275_0000_0001;
-/// Default SNAT ports: above Linux's ephemeral range (32768–60999), clear of NodePorts.
-pub const DEFAULT_SNAT_PORTS: core::ops::RangeInclusive<u16> = 61_001..=65_535;
-/// SNAT ports of an address that is for nothing else: all but the privileged ones.
-pub const DEDICATED_SNAT_PORTS: core::ops::RangeInclusive<u16> = 1_024..=65_535;
+/// Default SNAT ports: all but the privileged ones, as with netfilter's masquerading. See
+/// [`crate::host_flow`] for how they are shared with the stack.
+pub const DEFAULT_SNAT_PORTS: core::ops::RangeInclusive<u16> = 1_024..=65_535;
 
 /// Refusals (RST, ICMP unreachable) that a CPU sends per second at most.
 pub const REFUSALS_PER_SECOND: u32 = 10_000;
@@ -52,6 +51,8 @@ pub const MAX_BACKENDS: usize = 1 << 17;
 pub const MAX_PRIMARIES: usize = 1 << 16;
 /// Entries of map `DIRECT`: connections to local backends that came by no frontend.
 pub const MAX_DIRECT: usize = 1 << 16;
+/// Entries of maps `HOST_FLOWS` and `HOST_PORTS`: the smallest conntrack table that kube-proxy sets.
+pub const MAX_HOST_FLOWS: usize = 1 << 17;
 /// Entries of map `VISITORS`: clients that have come by a frontend to a local backend.
 pub const MAX_VISITORS: usize = 1 << 16;
 /// Entries of map `DEVICES`.

@@ -2,7 +2,8 @@
 
 use crate::{
     Addr, AddressUse, Affinity, Backend, Claim, ClaimCount, Client, Device, Direct, Entry,
-    Frontend, Hop, Peer, Primary, Slot, SlotTable, Socket, Stats, Trace, Tuple, VerdictCount,
+    Frontend, Hop, HostFlow, NodePortUse, Peer, Primary, Slot, SlotTable, Socket, Stats, Trace,
+    Tuple, VerdictCount,
     bench::{Plan, Seen, Watch},
 };
 
@@ -29,6 +30,8 @@ pod!(
     Entry,
     Frontend,
     Hop,
+    HostFlow,
+    NodePortUse,
     Peer,
     Plan,
     Primary,

@@ -40,7 +40,7 @@ pub struct Entry(pub u32);
 
 impl Entry {
     const SERVICE: Bits = Bits::first(29);
-    /// Its address is a source of `nat` flows as well.
+    /// Its address is also the source of `nat` flows or of the host's connections.
     const SOURCE: Bits = Self::SERVICE.next(1);
     /// Each of its flows is recorded, since it is not what replies are restored to.
     const RECORDED: Bits = Self::SOURCE.next(1);
@@ -80,7 +80,7 @@ impl Entry {
         Self::RECORDED.any(self.0 as u64)
     }
 
-    /// The same, whose address is a source of `nat` flows or is not.
+    /// Sets whether packets to the frontend may be replies, to a `nat` flow or to the host.
     #[inline(always)]
     #[must_use]
     pub const fn source(self, source: bool) -> Self {

@@ -47,8 +47,9 @@ pub fn reply_key(reply: &Tuple) -> Key {
     Key::new(reply, secret(), reply_buckets(BUCKETS.load()))
 }
 
+/// Returns the random number that the agent drew for these maps.
 #[inline(always)]
-fn secret() -> u64 {
+pub fn secret() -> u64 {
     SECRET.get(0).copied().unwrap_or_default()
 }
 

@@ -12,9 +12,9 @@ use lb_common::{
 
 use crate::{
     block, bypass, cells, count, exceptions, flow,
-    frame::{Context, Frame},
+    frame::{Context, Frame, Tag},
     headers::Headers,
-    hops,
+    hops, host_flow,
     maps::{FILTER, FLOWS, FRONTENDS, NEAR, NEAR_FRONTENDS, NEAR_SOURCES},
     offload,
     packet::View,
@@ -113,7 +113,7 @@ fn entry(frontend: &Frontend) -> Option<Entry> {
 #[inline(always)]
 fn by_slot(packet: &Plain, entry: Entry) -> Option<Course> {
     let place = table::fixed(&packet.tuple, table::table(entry.service()));
-    if !place.slot.is_settled() {
+    if !place.slot.is_settled() || host_flow::is_adopted(&packet.tuple) {
         return None;
     }
     let id = place.slot.current();
@@ -271,20 +271,42 @@ pub fn passes_bare(ctx: &TcContext) -> bool {
     dst.is_some_and(|dst| is_others(Hook::Xdp, &dst))
 }
 
-/// Something if this is all about a packet at TC egress: it is from nobody here, or a local backend's reply
-/// that has become its frontend's. True where the way that it leaves by is to be looked at.
+/// The next step for a packet after the fast path of TC egress.
+pub enum Egress {
+    /// The packet leaves.
+    Pass = 1,
+    /// The packet is a restored reply, whose route is to be checked or learned.
+    CheckRoute = 2,
+    /// The packet is the stack's, from an address that Naru may use too.
+    Track = 3,
+}
+
+/// Handles a packet at TC egress, and restores it if it is a local backend's reply. Returns `None` if
+/// it needs the slow path.
 #[inline(always)]
-pub fn reply<F: Frame>(frame: &mut F) -> Option<bool> {
+pub fn reply<F: Frame>(frame: &mut F) -> Option<Egress> {
     let network = network(frame.context())?;
     if is_others(Hook::TcEgress, &network.src) {
+        // The filter of XDP holds every address that Naru uses.
+        let tracks =
+            !frame.context().has_tag(Tag::Inspected) && !is_others(Hook::Xdp, &network.src);
+        if tracks {
+            let packet = transport(frame.context().view, &network)?;
+            packet.describe(Headers::of(Hook::TcEgress).ok()?);
+            Work::of(Hook::TcEgress).ok()?.from_stack = 1;
+        }
         count::verdict(Hook::TcEgress, Verdict::NotOurs, network.end as u64);
-        return Some(false);
+        return Some(if tracks { Egress::Track } else { Egress::Pass });
     }
     let packet = transport(frame.context().view, &network)?;
     if packet.turns() {
         offload::forget(&packet);
     }
-    restore(frame, &packet, false).map(|()| offload::is_on() || route::is_by_source())
+    restore(frame, &packet, false)?;
+    Some(match offload::is_on() || route::is_by_source() {
+        true => Egress::CheckRoute,
+        false => Egress::Pass,
+    })
 }
 
 /// Something if a local backend's reply has become its frontend's, on its next hop if `hop`.

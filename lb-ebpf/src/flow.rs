@@ -2,11 +2,10 @@
 
 use aya_ebpf::helpers::generated::{bpf_jiffies64, bpf_ktime_get_coarse_ns};
 use lb_common::{
-    Addr, Backend, BackendId, Ends, Entry, Flow, FlowState, Mode, Port, Protocol, SnatSource,
-    Tuple, Verdict,
+    Addr, Backend, BackendId, Ends, Entry, Flow, FlowState, Mode, Protocol, SnatSource, Tuple,
+    Verdict,
     device::LOW_PORTS,
     flow::{self, tcp_flag, tick},
-    hash,
 };
 
 use crate::{
@@ -14,22 +13,12 @@ use crate::{
     cells::{self, Found},
     count, exceptions,
     headers::Headers,
-    maps::{BACKENDS, CLOCK, FLOWS, LEAVE_GONE, NEAR_SOURCES, SEED, dry_run},
+    maps::{BACKENDS, CLOCK, FLOWS, LEAVE_GONE, NEAR_SOURCES, dry_run},
     packet::opaque,
     record::{self, Yields},
-    visitors,
+    snat, visitors,
     work::{Recorded, Work},
 };
-
-/// Ports tried for a new `nat` flow before it is refused. The tries are spread over
-/// the range, so with 80 % of all ports taken one flow in two hundred is refused.
-const PORT_TRIES: u32 = 24;
-/// Tries that leave all ports alone that may be in use. Then those of closed flows are better than
-/// none, though the backend's socket may be in TIME_WAIT and would not take the new connection; and
-/// so are those of flows of which both sides do not know, as all are in a flood.
-const PATIENT_TRIES: u32 = 18;
-/// Tries that leave alone which of those may be about to go on.
-const CAREFUL_TRIES: u32 = 21;
 
 /// The current tick of the flows' clock, as this CPU has read it in this jiffy, or in the one
 /// before where the clock was about to move: jiffies need no call.
@@ -254,7 +243,7 @@ pub fn create_dsr(
     work.begun.records(Recorded::OneWay, service);
 }
 
-/// Begins a flow to a backend by a port of `source`, which [`find_port`] then finds, and records it; the
+/// Begins a flow to a backend by a port of `source`, which [`snat::try_port`] then finds, and records it; the
 /// packet as it shall see it is in [`Work::to`].
 #[inline(always)]
 pub fn create_nat(
@@ -277,53 +266,20 @@ pub fn create_nat(
         work.begun.flow.source = near_source(&source.addr);
     }
     work.ports.here = here.into();
-    let hash = hash::tuple_hash(&headers.tuple, SEED.load());
-    work.ports.first = source.first_port.into();
-    work.ports.count = source.ports.into();
-    work.ports.offset = match here {
+    work.ports
+        .start_search(&headers.tuple, source.first_port, source.ports);
+    if here {
         // One for each that clients use: where a connection is over, the next one from the same port
         // fits what the backend's socket knows of it (TIME_WAIT), and no other does.
-        true => u32::from(headers.tuple.src_port.get()) & u32::from(LOW_PORTS - 1),
-        false => hash::reduce(hash, work.ports.count),
-    };
-    if work.ports.offset >= work.ports.count {
-        work.ports.offset -= work.ports.count;
-    }
-    // Steps of up to half the range: the tries of two flows part after a collision.
-    work.ports.step = hash::reduce(hash << 32, work.ports.count >> 1) | 1;
-}
-
-/// Finds a free port for what [`create_nat`] has begun. All that counts is in scratch memory, of which
-/// the verifier knows nothing: so the paths through one try lead to one state, and not each to its own.
-#[inline(always)]
-pub fn find_port(headers: &Headers, work: &mut Work) -> Result<(), Verdict> {
-    let now = work.arrival.now;
-    // SCTP's checksum covers the ports: there is one to try.
-    let sctp = headers.tuple.protocol == Protocol::Sctp as u8;
-    for attempt in 0..PORT_TRIES {
-        work.to.src_port = if sctp {
-            headers.tuple.src_port
-        } else {
-            Port::new((work.ports.first + work.ports.offset) as u16)
-        };
-        let yields = if attempt < PATIENT_TRIES || sctp {
-            Yields::Nothing
-        } else if attempt < CAREFUL_TRIES {
-            Yields::Quiet
-        } else {
-            Yields::Unassured
-        };
-        let free = record::is_free(headers, now, yields as u32, work);
-        if free && !(work.ports.here != 0 && bypass::is_open(&work.reply_key, now)) {
-            work.begun.flow.port = work.to.src_port;
-            return Ok(());
+        let mut offset = u32::from(headers.tuple.src_port.get()) & u32::from(LOW_PORTS - 1);
+        if offset >= work.ports.count {
+            offset -= work.ports.count;
         }
-        work.ports.offset += work.ports.step;
-        if work.ports.offset >= work.ports.count {
-            work.ports.offset -= work.ports.count;
-        }
+        work.ports.preferred = work.ports.first + offset;
+    } else if headers.is_tcp() {
+        // UDP has no TIME_WAIT, and its ports should stay hard to guess (RFC 6056).
+        snat::prefer_oldest_port(backend.id, &mut work.ports);
     }
-    Err(Verdict::PortsExhausted)
 }
 
 /// Where the address stands that a `nat` flow comes from; 0 where another one does.

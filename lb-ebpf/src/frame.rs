@@ -33,6 +33,16 @@ pub struct Context<'a> {
     pub link_len: usize,
 }
 
+/// A note from one TC program to the next, in a high bit of the packet's `tc_index`. Netfilter and
+/// routing rules ignore that field, and Cilium uses its low bits.
+#[derive(Clone, Copy)]
+pub enum Tag {
+    /// The packet is Naru's own, or TC egress of an upper device has tracked it.
+    Inspected = 1 << 15,
+    /// TC ingress of a lower device has restored the port of a host flow.
+    Restored = 1 << 14,
+}
+
 /// A packet at a hook.
 pub trait Frame {
     /// Which hook.
@@ -196,6 +206,38 @@ impl Context<'_> {
 }
 
 impl Context<'_> {
+    /// Returns whether the packet has a tag. At XDP none has.
+    #[inline(always)]
+    pub fn has_tag(&self, tag: Tag) -> bool {
+        // SAFETY: a field of this run's context.
+        let tags =
+            || unsafe { (&raw const (*self.raw.cast::<__sk_buff>()).tc_index).read_volatile() };
+        self.hook != Hook::Xdp && tags() & tag as u32 != 0
+    }
+
+    /// Tags a packet at TC, and removes the other tag.
+    #[inline(always)]
+    pub fn set_tag(&self, tag: Tag) {
+        self.change_tags(Tag::Inspected as u32 | Tag::Restored as u32, tag as u32);
+    }
+
+    /// Removes a tag from a packet at TC.
+    #[inline(always)]
+    pub fn clear_tag(&self, tag: Tag) {
+        self.change_tags(tag as u32, 0);
+    }
+
+    #[inline(always)]
+    fn change_tags(&self, cleared: u32, set: u32) {
+        if self.hook != Hook::Xdp {
+            // SAFETY: a field of this run's context. Volatile, as the kernel allows no narrower access.
+            unsafe {
+                let tags = &raw mut (*self.raw.cast::<__sk_buff>()).tc_index;
+                tags.write_volatile(tags.read_volatile() & !cleared | set);
+            }
+        }
+    }
+
     /// Whether it is one packet, at TC.
     #[inline(always)]
     pub fn is_single(&self) -> bool {

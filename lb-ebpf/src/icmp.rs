@@ -13,6 +13,7 @@ use crate::{
     bypass, flow,
     frame::{Context, Frame},
     headers::Headers,
+    host_flow,
     packet::Wire,
     plan::{Plan, Step, unserved},
     protocol::{
@@ -28,6 +29,9 @@ const CHECKSUM: usize = 2;
 /// Plans for an error that came in.
 #[inline(always)]
 pub fn inbound(ctx: Context<'_>, headers: &Headers, work: &mut Work) -> Result<Plan, Verdict> {
+    if let Some(plan) = host_flow::plan_inbound_error(ctx, headers, work) {
+        return plan;
+    }
     if let Some(plan) = about(ctx, headers, work)? {
         return Ok(plan);
     }

@@ -33,6 +33,9 @@ pub fn plan(ctx: Context<'_>) -> Result<Plan, Verdict> {
     }
     if plan.step == Step::Reach {
         plan = stage::reach(ctx)?;
+        if Work::of(ctx.hook)?.ports.count != 0 {
+            stage::allocate_port(ctx)?;
+        }
         stage::settle(ctx)?;
     }
     if Work::of(ctx.hook)?.begun.ways != Recorded::Not as u32 {

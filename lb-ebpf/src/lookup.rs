@@ -1,13 +1,13 @@
 //! Headers → plan: what a packet is to the services here.
 
-use lb_common::{AddressUse, Entry, Frontend, Hook, Verdict, trip};
+use lb_common::{AddressUse, Entry, Frontend, Hook, NodePortUse, Verdict, trip};
 
 use crate::{
     announce, bypass, client, count, flow, fragment,
-    frame::Context,
-    headers::{Headers, Payload},
-    hops, icmp,
-    maps::{ADDRESSES, FRONTENDS},
+    frame::{Context, Tag},
+    headers::{Fragment, Headers, Payload},
+    hops, host_flow, icmp,
+    maps::{ADDRESSES, FRONTENDS, NODE_PORTS},
     plan::{Plan, Step, unserved},
     protocol::is_unicast,
     trace,
@@ -21,6 +21,9 @@ pub fn arrive(ctx: Context<'_>, headers: &mut Headers, work: &mut Work) -> Resul
     work.begun.ways = Recorded::Not as u32;
     if headers.payload == Payload::Neighbour {
         return announce::solicited(ctx, headers, work);
+    }
+    if ctx.has_tag(Tag::Restored) {
+        return Err(Verdict::NotOurs);
     }
     // SAFETY: `AddressUse` is one word.
     let usage = match unsafe { ADDRESSES.get(&headers.tuple.dst) } {
@@ -46,6 +49,7 @@ pub fn arrive(ctx: Context<'_>, headers: &mut Headers, work: &mut Work) -> Resul
     work.arrival = Arrival {
         entry: Entry::default(),
         usage,
+        node_port: NodePortUse::NONE,
         now,
         tag: hops::tag(),
         handed: ctx.is_handover().into(),
@@ -75,6 +79,9 @@ pub fn arrive(ctx: Context<'_>, headers: &mut Headers, work: &mut Work) -> Resul
                 );
                 // SAFETY: the value is one word.
                 if let Some(entry) = unsafe { FRONTENDS.get(frontend) } {
+                    if let Some(plan) = host_flow::track_inbound(ctx, headers, true, work) {
+                        return plan;
+                    }
                     let service = entry.service();
                     if entry.is_guarded() && !client::is_admitted(headers.tuple.src, service) {
                         trace::service(service);
@@ -84,8 +91,20 @@ pub fn arrive(ctx: Context<'_>, headers: &mut Headers, work: &mut Work) -> Resul
                         return Err(Verdict::LeftToTc);
                     }
                     work.arrival.entry = *entry;
+                    // SAFETY: the value is one word.
+                    if usage.contains(AddressUse::HOST)
+                        && let Some(node_port) = unsafe { NODE_PORTS.get(frontend) }
+                    {
+                        work.arrival.node_port = *node_port;
+                    }
                     return Ok(Step::Find.next());
                 }
+            }
+            if ctx.hook != Hook::Xdp
+                && usage != AddressUse::LOCAL_BACKEND
+                && let Some(plan) = host_flow::track_inbound(ctx, headers, false, work)
+            {
+                return plan;
             }
             // TC sees there what XDP has sent to a backend, too.
             let first = ctx.hook == Hook::Xdp && rewrites || ctx.is_first();
@@ -111,15 +130,23 @@ pub fn arrive(ctx: Context<'_>, headers: &mut Headers, work: &mut Work) -> Resul
 
 /// Decides over a packet that leaves: the reply of a local backend becomes the VIP's.
 #[inline(always)]
-pub fn egress(headers: &mut Headers, work: &mut Work) -> Result<Plan, Verdict> {
+pub fn egress(ctx: Context<'_>, headers: &mut Headers, work: &mut Work) -> Result<Plan, Verdict> {
+    let now = flow::now();
     if headers.payload == Payload::Error {
+        if !ctx.has_tag(Tag::Inspected)
+            && let Some(plan) = host_flow::plan_outbound_error(headers, now, work)
+        {
+            return Ok(plan);
+        }
         return icmp::outbound(headers, work);
     }
-    let now = flow::now();
     if headers.payload != Payload::Ports || !fragment::find(headers, now) {
         return Err(Verdict::NotOurs);
     }
-    let primary = bypass::primary(&headers.tuple).ok_or(Verdict::NotOurs)?;
+    let Some(primary) = bypass::primary(&headers.tuple) else {
+        work.from_stack = (headers.fragment != Fragment::Later).into();
+        return Err(Verdict::NotOurs);
+    };
     if let Some((service, backend)) = flow::find_reply(headers, now, &mut work.to) {
         if trip::has(work.to.dst_port) {
             return Err(Verdict::EchoReply);

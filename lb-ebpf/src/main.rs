@@ -23,6 +23,7 @@ mod frame;
 mod guard;
 mod headers;
 mod hops;
+mod host_flow;
 mod icmp;
 mod ingress;
 mod lookup;
@@ -37,6 +38,7 @@ mod record;
 mod refuse;
 mod request;
 mod route;
+mod snat;
 mod socket;
 mod stage;
 mod steer;
@@ -60,7 +62,7 @@ use aya_log_ebpf::debug;
 use lb_common::{Addr, Family, Hook, Verdict, verdict::Fate};
 
 use crate::{
-    frame::Frame,
+    frame::{Frame, Tag},
     headers::Headers,
     tc::TcFrame,
     work::{Counted, Work},
@@ -100,6 +102,8 @@ fn xdp(ctx: XdpContext) -> u32 {
 #[classifier]
 fn naru_tc_ingress(ctx: TcContext) -> i32 {
     let frame = &mut TcFrame::<false>::again(ctx);
+    // A veth pair keeps the tags of the node that sent the packet.
+    frame.context().clear_tag(Tag::Inspected);
     if let Some(action) = stage::come(frame.context()) {
         return action;
     }
@@ -111,6 +115,8 @@ fn naru_tc_ingress(ctx: TcContext) -> i32 {
 /// The same on interfaces whose packets have no link header, for all that comes in: there is no XDP.
 #[classifier]
 fn naru_tc_ingress_ip(ctx: TcContext) -> i32 {
+    let frame = TcFrame::<false>::again(TcContext::new(ctx.as_ptr().cast()));
+    frame.context().clear_tag(Tag::Inspected);
     if fast::passes_bare(&ctx) {
         return TcFrame::<false>::PASS;
     }
@@ -122,20 +128,39 @@ fn naru_tc_ingress_ip(ctx: TcContext) -> i32 {
 /// And for what leaves by them.
 #[classifier]
 fn naru_tc_egress_ip(ctx: TcContext) -> i32 {
-    run(&mut TcFrame::<true>::bare(ctx))
+    let frame = &mut TcFrame::<true>::again(ctx);
+    let action = match naru_tc_restore_ip(frame.context().raw.cast()) {
+        TcFrame::<true>::PASS => stage::track_host_flow(frame.context()),
+        action => action,
+    };
+    frame.context().set_tag(Tag::Inspected);
+    action
 }
 
-/// On every interface, for the replies of local backends.
+/// The slow path of [`naru_tc_egress_ip`], in a stack frame of its own.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn naru_tc_restore_ip(raw: *mut __sk_buff) -> i32 {
+    run(&mut TcFrame::<true>::bare(TcContext::new(raw)))
+}
+
+/// On every interface, for the replies of local backends and the stack's own connections.
 #[classifier]
 fn naru_tc_egress(ctx: TcContext) -> i32 {
     let frame = &mut TcFrame::<true>::again(ctx);
-    if let Some(action) = stage::reply(frame.context()) {
-        return action;
-    }
-    match naru_tc_restore(frame.context().raw.cast()) {
-        TcFrame::<true>::PASS => stage::go(frame.context()),
-        action => action,
-    }
+    let action = match stage::reply(frame.context()) {
+        Some(action) => action,
+        None => match naru_tc_restore(frame.context().raw.cast()) {
+            TcFrame::<true>::PASS => match stage::track_host_flow(frame.context()) {
+                TcFrame::<true>::PASS => stage::go(frame.context()),
+                action => action,
+            },
+            action => action,
+        },
+    };
+    // A lower device sees the packet again, or a tunnel's outer packet.
+    frame.context().set_tag(Tag::Inspected);
+    action
 }
 
 /// The long way of a reply. A function of its own, so that its stack and that of the short way do not
@@ -234,7 +259,9 @@ fn stop<F: Frame>(verdict: Verdict) -> i32 {
 fn process<F: Frame>(frame: &mut F, action: &mut i32) -> Result<Verdict, Verdict> {
     let plan = match F::HOOK {
         Hook::Xdp | Hook::TcIngress => ingress::plan(frame.context())?,
-        Hook::TcEgress => lookup::egress(Headers::of(F::HOOK)?, Work::of(F::HOOK)?)?,
+        Hook::TcEgress => {
+            lookup::egress(frame.context(), Headers::of(F::HOOK)?, Work::of(F::HOOK)?)?
+        }
     };
     emit::emit(frame, plan, action)
 }

@@ -7,13 +7,13 @@ use aya_ebpf::{
 };
 use lb_common::{
     Addr, AddressUse, Affinity, Backend, Bucket, Claim, ClaimCount, Client, ClientHop, Device,
-    Direct, Ends, Entry, Frontend, Hop, Near, NearFrontend, Offload, Peer, Primary, ReplyBucket,
-    Slot, SlotTable, Socket, Stats, Trace, Tuple, Verdict, VerdictCount,
+    Direct, Ends, Entry, Frontend, Hop, HostFlow, Near, NearFrontend, NodePortUse, Offload, Peer,
+    Primary, ReplyBucket, Slot, SlotTable, Socket, Stats, Trace, Tuple, Verdict, VerdictCount,
     config::{
         ADMISSIONS_BYTES, DEFAULT_BUCKETS, DEFAULT_CELLS, DEFAULT_SEED, MAX_ADDRESSES,
         MAX_AFFINE_CLIENTS, MAX_BACKENDS, MAX_CLAIMS, MAX_DEVICES, MAX_DIRECT, MAX_FORMERS,
-        MAX_FRAGMENTED, MAX_FRONTENDS, MAX_INTERNAL, MAX_PEERS, MAX_PRIMARIES, MAX_SERVICES,
-        MAX_SLOTS, MAX_SOCKETS, MAX_SOURCES, MAX_TABLES, MAX_TURNS, MAX_VISITORS,
+        MAX_FRAGMENTED, MAX_FRONTENDS, MAX_HOST_FLOWS, MAX_INTERNAL, MAX_PEERS, MAX_PRIMARIES,
+        MAX_SERVICES, MAX_SLOTS, MAX_SOCKETS, MAX_SOURCES, MAX_TABLES, MAX_TURNS, MAX_VISITORS,
     },
     exceptions, filter, flow, hop, offload,
 };
@@ -35,6 +35,9 @@ pub static FRONTENDS: HashMap<Frontend, Entry, MAX_FRONTENDS, NO_PREALLOC> = Has
 /// The same by a short key, see [`lb_common::near`].
 #[btf_map]
 pub static NEAR_FRONTENDS: Block<NearFrontend, { NearFrontend::LEN }> = Block::new();
+/// The frontends that are node ports.
+#[btf_map]
+pub static NODE_PORTS: HashMap<Frontend, NodePortUse, MAX_FRONTENDS, NO_PREALLOC> = HashMap::new();
 /// What the node's own sockets may speak to, and the index of the service that it is to
 /// them: cluster IPs, and all that packets come by.
 #[btf_map]
@@ -68,6 +71,18 @@ pub static PRIMARIES: HashMap<Frontend, Primary, MAX_PRIMARIES, NO_PREALLOC> = H
 /// [`crate::bypass`].
 #[btf_map]
 pub static DIRECT: LruHashMap<Tuple, Direct, MAX_DIRECT> = LruHashMap::new();
+/// Connections of the stack that use an address of Naru's, see [`crate::host_flow`].
+#[btf_map]
+pub static HOST_FLOWS: LruHashMap<Tuple, HostFlow, MAX_HOST_FLOWS> = LruHashMap::new();
+/// The source port on the wire of each translated host flow, by the tuple that the stack sends.
+#[btf_map]
+pub static HOST_PORTS: HashMap<Tuple, u16, MAX_HOST_FLOWS, NO_PREALLOC> = HashMap::new();
+/// Not 0 while `HOST_FLOWS` may hold connections to a virtual IP that the agent took from conntrack.
+#[btf_map]
+pub static ADOPTIONS: Array<u64, 1, MMAPABLE> = Array::new();
+/// The number of TCP source ports that have been allocated for each backend.
+#[btf_map]
+pub static PORT_CURSORS: Array<u64, MAX_BACKENDS> = Array::new();
 /// Clients that have come by a frontend to a local backend, by a hash of their address, see
 /// [`crate::visitors`].
 #[btf_map]

@@ -1,8 +1,8 @@
 //! A client's packet → the backend that serves it.
 
 use lb_common::{
-    Addr, Backend, BackendId, Mode, Slot, SlotTable, SnatSource, Tuple, Verdict,
-    service::handover_table, trip,
+    Addr, AddressUse, Backend, BackendId, Mode, NodePortUse, Slot, SlotTable, SnatSource, Tuple,
+    Verdict, service::handover_table, trip,
 };
 
 use crate::{
@@ -137,7 +137,7 @@ fn unrecorded(
     let alone = match mode {
         // Where a connection begins, what is left of an earlier one is to be cleared away.
         Mode::Local => !headers.opens() && flow::is_restored(backend, entry, &headers.tuple),
-        Mode::Dsr => handed == 0 && !comes_by(ctx, headers, backend, work)?,
+        Mode::Dsr => handed == 0 && may_use_dsr(ctx, headers, backend, work)?,
         Mode::Nat => false,
     };
     Ok(alone.then_some(backend))
@@ -197,6 +197,9 @@ pub fn begin(headers: &Headers, arrival: &Arrival, search: &mut Search) -> Resul
     let mut index = service;
     // Round robin cannot tell whose connection this was; Maglev computes it anew.
     let stray = headers.is_tcp() && !headers.opens();
+    if !stray && arrival.node_port == NodePortUse::DRAINING {
+        return Err(Verdict::HostPort);
+    }
     let turns = !table.hashes();
     let here = |backend: &&Backend| handed == 0 || backend.mode() == Mode::Local;
     let home = table::home(headers, service, place.slot).filter(here);
@@ -226,6 +229,10 @@ pub fn begin(headers: &Headers, arrival: &Arrival, search: &mut Search) -> Resul
         }
     }
     if candidate.is_none() && (table.is_empty() || stray && turns) {
+        if stray && arrival.usage.contains(AddressUse::HOST) {
+            // Conntrack may know the connection. If it does not, the stack sends the reset.
+            return Err(Verdict::HostPort);
+        }
         if table.is_elsewhere() && !stray {
             return Err(Verdict::NotHere);
         }
@@ -312,7 +319,7 @@ pub fn reach(ctx: Context<'_>, headers: &Headers, work: &mut Work) -> Result<Pla
         Mode::Local
     } else if handed != 0 {
         return Err(Verdict::NotHere);
-    } else if backend.mode() == Mode::Dsr && !comes_by(ctx, headers, backend, work)? {
+    } else if backend.mode() == Mode::Dsr && may_use_dsr(ctx, headers, backend, work)? {
         flow::create_dsr(headers, service, backend, records, now, work);
         Mode::Dsr
     } else {
@@ -323,17 +330,29 @@ pub fn reach(ctx: Context<'_>, headers: &Headers, work: &mut Work) -> Result<Pla
     Ok(towards(backend, mode as u32, work))
 }
 
-/// The fourth one, after which the flow has begun: it gets a port, if it is to have one of its own.
+/// Completes a new flow, once it has a source port if it needs one.
 #[inline(always)]
 pub fn settle(headers: &Headers, work: &mut Work) -> Result<Plan, Verdict> {
     if work.ports.count != 0 {
-        flow::find_port(headers, work)?;
+        work.begun.flow.port = work.to.src_port;
     }
     let table = table::table(work.search.table);
     let (service, backend) = (work.count.service, work.count.backend);
     client::remember(headers.tuple.src, service, table, backend, work.arrival.now);
     // It means nothing.
     Ok(Step::Reach.next())
+}
+
+/// Returns whether the packet can be handed over to the node of a `dsr` backend. That node does not
+/// know this node's node ports, and would route their packets back.
+#[inline(always)]
+fn may_use_dsr(
+    ctx: Context<'_>,
+    headers: &Headers,
+    backend: &Backend,
+    work: &mut Work,
+) -> Result<bool, Verdict> {
+    Ok(work.arrival.node_port == NodePortUse::NONE && !comes_by(ctx, headers, backend, work)?)
 }
 
 /// Whether the packet comes from the very node that the backend is on: its reply would not

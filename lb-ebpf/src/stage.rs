@@ -16,14 +16,15 @@ use aya_ebpf::{
 use lb_common::{Hook, Verdict};
 
 use crate::{
-    announce, direct, fast,
-    frame::{Context, Frame},
+    announce, direct, fast, flow,
+    frame::{Context, Frame, Tag},
     headers::Headers,
+    host_flow::{self, Outbound},
     icmp, lookup,
     maps::FAST,
     offload, parse,
     plan::{Plan, Step},
-    record, refuse, request, route,
+    record, refuse, request, route, snat,
     tc::TcFrame,
     tunnel,
     work::Work,
@@ -176,9 +177,79 @@ pub fn reply(ctx: Context<'_>) -> Option<i32> {
     }
     match naru_tc_reply(ctx.raw.cast()) {
         0 => None,
-        1 => Some(TcFrame::<true>::PASS),
+        step if step == fast::Egress::Pass as u32 => Some(TcFrame::<true>::PASS),
+        step if step == fast::Egress::Track as u32 => Some(track_host_flow(ctx)),
         _ => Some(naru_tc_leave(ctx.raw.cast()) as i32),
     }
+}
+
+/// Tracks a packet at TC egress if it is the stack's own, and returns the action.
+#[inline(always)]
+pub fn track_host_flow(ctx: Context<'_>) -> i32 {
+    match naru_tc_track(ctx.raw.cast()) {
+        0 => TcFrame::<true>::PASS,
+        _ => TcFrame::<true>::DROP,
+    }
+}
+
+/// Returns 0, or 1 if the packet is dropped.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn naru_tc_track(raw: *mut __sk_buff) -> u32 {
+    let frame = &mut TcFrame::<true>::again(TcContext::new(raw));
+    let Err(verdict) = track_and_translate(frame) else {
+        return 0;
+    };
+    let len = frame.context().frame_len();
+    crate::count::verdict(Hook::TcEgress, verdict, len as u64);
+    1
+}
+
+#[inline(always)]
+fn track_and_translate(frame: &mut TcFrame<true>) -> Result<(), Verdict> {
+    const HOOK: Hook = Hook::TcEgress;
+    let work = Work::of(HOOK)?;
+    if core::mem::take(&mut work.from_stack) == 0 || frame.context().has_tag(Tag::Inspected) {
+        return Ok(());
+    }
+    let translates = match host_flow::track_outbound(Headers::of(HOOK)?, flow::now(), work) {
+        Outbound::Unchanged => false,
+        Outbound::Translated => true,
+        Outbound::NeedsPort => {
+            allocate_port(frame.context())?;
+            host_flow::record_outbound(Headers::of(HOOK)?, Work::of(HOOK)?)?
+        }
+    };
+    if translates {
+        frame.rewrite(Headers::of(HOOK)?, &Work::of(HOOK)?.to, false)?;
+    }
+    Ok(())
+}
+
+/// Searches [`Work::ports`] for a free source port, and leaves it in [`Work::to`].
+#[inline(always)]
+pub fn allocate_port(ctx: Context<'_>) -> Result<(), Verdict> {
+    for attempt in 0..snat::ATTEMPTS {
+        if naru_try_port(ctx.hook as u32, attempt) != 0 {
+            return Ok(());
+        }
+    }
+    Err(Verdict::PortsExhausted)
+}
+
+/// Returns 1 if the port is free. `hook` is the number of a [`Hook`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn naru_try_port(hook: u32, attempt: u32) -> u32 {
+    let hook = match hook {
+        0 => Hook::Xdp,
+        1 => Hook::TcIngress,
+        _ => Hook::TcEgress,
+    };
+    let (Ok(headers), Ok(work)) = (Headers::of(hook), Work::of(hook)) else {
+        return 0;
+    };
+    snat::try_port(headers, attempt, work).into()
 }
 
 /// Sends a reply the way that routing rules want for its frontend's address: the stack has asked them
@@ -204,12 +275,12 @@ extern "C" fn naru_tc_go(raw: *mut __sk_buff) -> u32 {
     action.unwrap_or(TcFrame::<true>::PASS) as u32
 }
 
-/// 1 where that is all, 2 where [`naru_tc_leave`] is to follow.
+/// Returns a [`fast::Egress`], or 0 for the slow path.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn naru_tc_reply(raw: *mut __sk_buff) -> u32 {
     let frame = &mut TcFrame::<true>::again(TcContext::new(raw));
-    fast::reply(frame).map_or(0, |reply| 1 + u32::from(reply))
+    fast::reply(frame).map_or(0, |step| step as u32)
 }
 
 /// Lets a reply leave that is its frontend's now: learns how, unless routing rules have their say. A

@@ -18,7 +18,7 @@ use aya_ebpf::{
 use lb_common::{Family, Hook, Tuple, Verdict, checksum::Delta, tunnel};
 
 use crate::{
-    frame::{Context, Frame, checksum_at, has_transport},
+    frame::{Context, Frame, Tag, checksum_at, has_transport},
     headers::{Headers, NETWORK},
     packet::{View, Wire},
     protocol::{ETH_LEN, IPV4_LEN, IPV4_TTL, TCP_CHECKSUM, TCP_LEN, UDP_LEN},
@@ -411,6 +411,7 @@ impl<const EGRESS: bool> Frame for TcFrame<EGRESS> {
 
     #[inline(always)]
     fn send(&mut self, egress: u32, _link: [[u8; 6]; 2]) -> Result<i32, Verdict> {
+        self.context().set_tag(Tag::Inspected);
         // SAFETY: a helper on plain numbers; it resolves the neighbour itself.
         Ok(unsafe { bpf_redirect_neigh(egress, core::ptr::null_mut(), 0, 0) } as i32)
     }
@@ -419,12 +420,14 @@ impl<const EGRESS: bool> Frame for TcFrame<EGRESS> {
     fn hand_over(&mut self, egress: u32, link: &[[u8; 6]; 2]) -> Result<i32, Verdict> {
         // The helper that resolves neighbours would put its own source there.
         self.write(0, link, 0)?;
+        self.context().set_tag(Tag::Inspected);
         // SAFETY: a helper on plain numbers.
         Ok(unsafe { bpf_redirect(egress, 0) } as i32)
     }
 
     #[inline(always)]
     fn send_back(&mut self) -> i32 {
+        self.context().set_tag(Tag::Inspected);
         let bare = self.context().came_bare();
         // SAFETY: a field of this run's context, and helpers on plain numbers.
         unsafe {

@@ -1,9 +1,11 @@
 //! Scratch memory of one program run: what would not fit on BPF's 512-byte stack.
 
 use aya_ebpf::{bindings::bpf_fib_lookup, btf_maps::PerCpuArray, macros::btf_map};
-use lb_common::{Addr, AddressUse, BackendId, Claim, Entry, Flow, Hook, Tuple, Verdict};
+use lb_common::{
+    Addr, AddressUse, BackendId, Claim, Entry, Flow, Hook, NodePortUse, Port, Tuple, Verdict, hash,
+};
 
-use crate::{count, headers::Headers, packet};
+use crate::{count, headers::Headers, maps::SEED, packet};
 
 /// What the stages hand on. One per hook and CPU; programs of one hook do not nest on a CPU, since
 /// they run with softirqs disabled.
@@ -38,6 +40,8 @@ pub struct Work {
     pub returns: u32,
     /// 1 where TC egress has made a reply its frontend's.
     pub restored: u32,
+    /// 1 if TC egress has parsed a packet that may belong to a host flow.
+    pub from_stack: u32,
     /// What a question for a link address is for.
     pub claim: Claim,
     /// Destination and source of a frame that is handed over, or of an answer: on the stack
@@ -54,6 +58,8 @@ pub struct Arrival {
     pub entry: Entry,
     /// What its destination is to the program.
     pub usage: AddressUse,
+    /// Whether the frontend is a node port.
+    pub node_port: NodePortUse,
     /// The tick of the flows' clock.
     pub now: u32,
     /// The [`lb_common::hop::tag`] that was in force.
@@ -93,7 +99,9 @@ pub struct Ports {
     pub first: u32,
     /// None where no port is wanted.
     pub count: u32,
-    /// Which is tried.
+    /// The port that is tried first. It need not be in the range.
+    pub preferred: u32,
+    /// The offset in the range at which the search of the other ports stands.
     pub offset: u32,
     /// How many ports further the next try is.
     pub step: u32,
@@ -148,6 +156,30 @@ impl Work {
     #[inline(always)]
     pub fn sealed(&mut self) -> &mut Self {
         packet::sealed(self)
+    }
+}
+
+impl Ports {
+    /// Starts a search of `count` ports from `first` on, in an order that depends on `tuple`.
+    #[inline(always)]
+    pub fn start_search(&mut self, tuple: &Tuple, first: u16, count: u16) {
+        let hash = hash::tuple_hash(tuple, SEED.load());
+        self.first = first.into();
+        self.count = count.into();
+        self.offset = hash::reduce(hash, self.count);
+        self.preferred = self.first + self.offset;
+        // Steps of up to half the range, so that the searches of two flows part after a collision.
+        self.step = hash::reduce(hash << 32, self.count >> 1) | 1;
+    }
+
+    /// Advances the search, and returns the port to try.
+    #[inline(always)]
+    pub fn next_port(&mut self) -> Port {
+        self.offset += self.step;
+        if self.offset >= self.count {
+            self.offset -= self.count;
+        }
+        Port::new((self.first + self.offset) as u16)
     }
 }
 

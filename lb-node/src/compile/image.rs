@@ -10,8 +10,8 @@ use std::{
 use imbl::{OrdMap, OrdSet};
 use ipnet::IpNet;
 use lb_common::{
-    Addr, AddressUse, Backend, BackendId, Client, Device, Entry, Family, Frontend, Primary, Slot,
-    SlotTable, config::MAX_SERVICES,
+    Addr, AddressUse, Backend, BackendId, Client, Device, Entry, Family, Frontend, NodePortUse,
+    Primary, Slot, SlotTable, config::MAX_SERVICES,
 };
 
 pub use self::backends::Backends;
@@ -27,6 +27,8 @@ pub struct MapImage {
     pub addresses: OrdMap<Addr, AddressUse>,
     /// Map `FRONTENDS`: the way to a service, by frontend.
     pub frontends: OrdMap<Frontend, Entry>,
+    /// Map `NODE_PORTS`: the frontends that are node ports.
+    pub node_ports: OrdMap<Frontend, NodePortUse>,
     /// Map `INTERNAL`: the service that a frontend is to sockets of the node.
     pub internal: OrdMap<Frontend, u32>,
     /// Map `SOURCES`: who may use the guarded frontends of a service.

@@ -29,7 +29,8 @@ use std::{
 use imbl::OrdMap;
 use ipnet::IpNet;
 use lb_common::{
-    Addr, AddressUse, Device, Entry, Frontend, Mode, Port, Slot, SlotTable, SnatSource,
+    Addr, AddressUse, Device, Entry, Frontend, Mode, NodePortUse, Port, Slot, SlotTable,
+    SnatSource,
     config::{
         MAX_ADDRESSES, MAX_BACKENDS, MAX_DEVICES, MAX_FRONTENDS, MAX_INTERNAL, MAX_PEERS,
         MAX_PRIMARIES, MAX_SERVICES, MAX_SLOTS, MAX_SOURCES,
@@ -158,7 +159,7 @@ fn whole<'a>(
         mut parts,
         owners,
         internal,
-    } = parts::parts(desired, surroundings)?;
+    } = parts::parts(desired, surroundings, in_use)?;
     let indices = services::indices(&parts, in_use)?;
     let former = backends::assign(&mut parts, &desired.nodes, in_use)?;
 
@@ -185,6 +186,10 @@ fn whole<'a>(
         // Ranges are for the service's own addresses, and for those of their family, as kube-proxy has
         // it.
         let own = service.frontends.contains(&frontend);
+        let node_port = parts::node_port_use(service, &frontend);
+        if node_port != NodePortUse::NONE {
+            image.node_ports.insert(key(&frontend), node_port);
+        }
         let guarded = own && ranges(service, name.family).next().is_some();
         image
             .frontends
@@ -219,7 +224,9 @@ fn whole<'a>(
     image.addresses = spread(addresses).collect();
     let frontends = image.frontends.iter().map(|(frontend, entry)| {
         let usage = image.addresses.get(&frontend.addr);
-        let source = usage.is_some_and(|it| it.contains(AddressUse::SNAT));
+        let source = usage.is_some_and(|usage| {
+            usage.contains(AddressUse::SNAT) || usage.contains(AddressUse::HOST)
+        });
         (*frontend, entry.source(source))
     });
     image.frontends = spread(frontends).collect();

@@ -11,10 +11,12 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use lb_common::{BackendId, Mode, Protocol};
+use lb_common::{BackendId, Mode, NodePortUse, Protocol};
 
 use super::{
     CompileError, Result,
+    image::InUse,
+    key,
     topology::{Place, ZONE},
 };
 use crate::desired::{
@@ -81,12 +83,16 @@ type Owners = BTreeMap<Frontend, PartName>;
 type Services<'a> = [(&'a ServiceName, &'a Service)];
 
 /// Takes the services apart; refuses what no two map entries could say.
-pub(super) fn parts<'a>(desired: &'a Desired, surroundings: &Surroundings) -> Result<Parts<'a>> {
+pub(super) fn parts<'a>(
+    desired: &'a Desired,
+    surroundings: &Surroundings,
+    in_use: &InUse,
+) -> Result<Parts<'a>> {
     let services: Vec<_> = desired.services.iter().collect();
     let zone = desired.nodes.get(&surroundings.node);
     let zone = zone.and_then(|it| it.labels.get(ZONE));
     let zone = zone.map(String::as_str);
-    let owners = owners(&services, surroundings)?;
+    let owners = owners(&services, surroundings, in_use)?;
     let internal = internal(&services, surroundings, &owners)?;
     let mut parts = BTreeMap::new();
     let here = (surroundings, zone);
@@ -116,7 +122,7 @@ pub(super) fn parts<'a>(desired: &'a Desired, surroundings: &Surroundings) -> Re
 }
 
 /// The owners of all frontends that packets come by.
-fn owners(services: &Services<'_>, surroundings: &Surroundings) -> Result<Owners> {
+fn owners(services: &Services<'_>, surroundings: &Surroundings, in_use: &InUse) -> Result<Owners> {
     let mut owners = BTreeMap::new();
     let give = |owners: &mut Owners, frontend, place, service: &Service| {
         let policy = service.external_policy;
@@ -132,7 +138,8 @@ fn owners(services: &Services<'_>, surroundings: &Surroundings) -> Result<Owners
     let given: BTreeSet<Frontend> = owners.keys().copied().collect();
     for (place, (_, service)) in services.iter().enumerate() {
         for frontend in on_node(service, &surroundings.node_port_addresses) {
-            if !given.contains(&frontend) {
+            let drains = || in_use.frontends.contains_key(&key(&frontend));
+            if !given.contains(&frontend) && (service.served_node_port().is_some() || drains()) {
                 give(&mut owners, frontend, place, service)?;
             }
         }
@@ -155,10 +162,14 @@ fn internal(
     };
     let mut internal: Owners = owners
         .iter()
+        .filter(|(frontend, name)| {
+            node_port_use(services[name.service].1, frontend) != NodePortUse::DRAINING
+        })
         .map(|(&frontend, &name)| (frontend, everywhere(name)))
         .collect();
     for (place, (_, service)) in services.iter().enumerate() {
-        for frontend in on_node(service, &surroundings.loopback) {
+        let on_loopback = on_node(service, &surroundings.loopback);
+        for frontend in on_loopback.filter(|_| service.served_node_port().is_some()) {
             let all = TrafficPolicy::Cluster;
             own(&mut internal, frontend, (services, place), all)?;
         }
@@ -233,6 +244,17 @@ fn part_of<'a>(
         frontends: BTreeSet::new(),
         internal: BTreeSet::new(),
         endpoints: located.collect(),
+    }
+}
+
+/// Returns whether a frontend that packets reach a service by is its node port, and who serves that.
+pub(super) fn node_port_use(service: &Service, frontend: &Frontend) -> NodePortUse {
+    if service.frontends.contains(frontend) || service.external.contains(frontend) {
+        NodePortUse::NONE
+    } else if service.served_node_port().is_some() {
+        NodePortUse::SERVED
+    } else {
+        NodePortUse::DRAINING
     }
 }
 

@@ -407,6 +407,7 @@ fn node_ports_give_way_to_what_was_given_by_name_and_clash_with_each_other() {
         port: 80,
         protocol: Protocol::Tcp,
         families: BTreeSet::from([Family::V4]),
+        left_to_kube_proxy: false,
     });
     let mut desired = state(&BTreeMap::from([(1, plain(1)), (2, plain(2))]));
     let ip: IpAddr = [192, 0, 2, 1].into();

@@ -136,10 +136,11 @@ impl Datapath {
     }
 
     /// What is to be told from an image that is wanted.
-    fn held(&self) -> MapImage {
+    pub(super) fn held(&self) -> MapImage {
         MapImage {
             addresses: self.maps.addresses.live.clone(),
             frontends: self.maps.frontends.live.clone(),
+            node_ports: self.maps.node_ports.live.clone(),
             internal: self.maps.internal.live.clone(),
             sources: self.live.sources.clone(),
             services: self.live.services.clone(),
@@ -156,6 +157,7 @@ impl Datapath {
         let Self { maps, live, .. } = self;
         maps.addresses.live.clone_from(&image.addresses);
         maps.frontends.live.clone_from(&image.frontends);
+        maps.node_ports.live.clone_from(&image.node_ports);
         maps.internal.live.clone_from(&image.internal);
         live.sources.clone_from(&image.sources);
         live.services.clone_from(&image.services);
@@ -289,13 +291,23 @@ impl Datapath {
     }
 
     fn exchange_frontends(&mut self, change: &Change<'_>, applied: &mut Applied) -> Result<()> {
-        if change.before.frontends == change.image.frontends {
+        let Change { before, image } = change;
+        if before.frontends == image.frontends {
             return self.store_frontends(change, applied);
         }
+        let is_new = |(frontend, _): &(_, _)| !before.frontends.contains_key(frontend);
+        let adds = differing(&before.frontends, &image.frontends)
+            .iter()
+            .any(is_new);
+        let takes_over = adds && self.adopt_host_flows(image);
         self.set_near_frontends(Some(change.image));
         let stored = self.store_frontends(change, applied);
         // Whatever of it has failed, what is there is found.
         self.set_near_frontends(None);
+        if takes_over {
+            // Netfilter has accepted further connections until the frontends were stored.
+            self.adopt_host_flows(image);
+        }
         stored
     }
 
@@ -306,7 +318,11 @@ impl Datapath {
         let addresses = differing(&before.addresses, &image.addresses).into_iter();
         let (changed, new) = addresses.partition(|it| maps.addresses.live.contains_key(&it.0));
         applied.addresses += maps.addresses.put(new)?;
+        maps.node_ports
+            .put(differing(&before.node_ports, &image.node_ports))?;
         applied.frontends += maps.frontends.follow(&before.frontends, &image.frontends)?;
+        maps.node_ports
+            .remove(absent(&before.node_ports, &image.node_ports))?;
         applied.addresses += maps.addresses.put(changed)?;
         let gone = absent(&before.addresses, &image.addresses);
         applied.addresses += maps.addresses.remove(gone)?;

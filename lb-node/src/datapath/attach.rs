@@ -73,6 +73,8 @@ impl Datapath {
         }
         let ip = mode.is_none();
         let tc = self.attach_classifiers(interface, ifindex, ip)?;
+        // TC egress tracks the stack's connections from here on.
+        self.adopt_host_flows(&self.held());
         let native = match mode {
             Some(mode) => self.attach_xdp(interface, ifindex, mode)?,
             None => false,

@@ -12,8 +12,8 @@ use aya::{
 };
 use lb_common::{
     Addr, AddressUse, Affinity, Backend, Bucket, Claim, ClaimCount, Client, Device, Direct, Ends,
-    Entry, Frontend, Near, NearFrontend, Peer, Primary, ReplyBucket, Socket, Stats, Trace, Tuple,
-    VerdictCount,
+    Entry, Frontend, HostFlow, Near, NearFrontend, NodePortUse, Peer, Primary, ReplyBucket, Socket,
+    Stats, Trace, Tuple, VerdictCount,
     cell::{self, WAYS, reply_buckets},
     config, exceptions, filter, flow,
 };
@@ -50,10 +50,11 @@ pub(super) const XDP_GENERIC: &str = "naru_xdp_generic";
 /// tables of flows, of which that is the operator's choice.
 type Pinned = (&'static str, usize, usize, Option<usize>);
 
-const PINNED: [Pinned; 33] = [
+const PINNED: [Pinned; 38] = [
     hash::<Addr, AddressUse>("ADDRESSES", config::MAX_ADDRESSES),
     hash::<Frontend, Entry>("FRONTENDS", config::MAX_FRONTENDS),
     array::<[u64; NearFrontend::WORDS]>("NEAR_FRONTENDS", 1),
+    hash::<Frontend, NodePortUse>("NODE_PORTS", config::MAX_FRONTENDS),
     hash::<Frontend, u32>("INTERNAL", config::MAX_INTERNAL),
     array::<[u64; config::MAX_TABLES]>("SERVICES", 1),
     array::<[u64; config::MAX_SLOTS]>("SLOTS", 1),
@@ -65,6 +66,10 @@ const PINNED: [Pinned; 33] = [
     array::<Backend>("BACKENDS", config::MAX_BACKENDS),
     hash::<Frontend, Primary>("PRIMARIES", config::MAX_PRIMARIES),
     hash::<Tuple, Direct>("DIRECT", config::MAX_DIRECT),
+    hash::<Tuple, HostFlow>("HOST_FLOWS", config::MAX_HOST_FLOWS),
+    hash::<Tuple, u16>("HOST_PORTS", config::MAX_HOST_FLOWS),
+    array::<u64>("ADOPTIONS", 1),
+    array::<u64>("PORT_CURSORS", config::MAX_BACKENDS),
     array::<[u32; config::MAX_VISITORS]>("VISITORS", 1),
     hash::<u32, Device>("DEVICES", config::MAX_DEVICES),
     array::<[u8; exceptions::LEN]>("EXCEPTIONS", 1),
@@ -102,6 +107,7 @@ pub(super) struct Maps {
     pub(super) addresses: Mirror<Addr, AddressUse>,
     pub(super) frontends: Mirror<Frontend, Entry>,
     pub(super) near_frontends: Words,
+    pub(super) node_ports: Mirror<Frontend, NodePortUse>,
     pub(super) internal: Mirror<Frontend, u32>,
     pub(super) sources: Named<LpmTrie<MapData, Client, u32>>,
     pub(super) affinity: Named<HashMap<MapData, Client, Affinity>>,
@@ -292,6 +298,7 @@ impl Maps {
             client_hops: words("CLIENT_HOPS")?,
             addresses: Mirror::take(ebpf, "ADDRESSES")?,
             frontends: Mirror::take(ebpf, "FRONTENDS")?,
+            node_ports: Mirror::take(ebpf, "NODE_PORTS")?,
             internal: Mirror::take(ebpf, "INTERNAL")?,
             primaries: Mirror::take(ebpf, "PRIMARIES")?,
             devices: Mirror::take(ebpf, "DEVICES")?,
@@ -314,6 +321,7 @@ impl Maps {
     pub(super) fn read(&mut self) -> Result<()> {
         self.addresses.read()?;
         self.frontends.read()?;
+        self.node_ports.read()?;
         self.internal.read()?;
         self.primaries.read()?;
         self.devices.read()?;

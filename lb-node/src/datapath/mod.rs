@@ -17,6 +17,7 @@ mod filter;
 mod generations;
 pub mod heap;
 mod hops;
+mod host_flows;
 mod load;
 mod named;
 mod offload;

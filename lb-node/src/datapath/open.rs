@@ -7,7 +7,9 @@ use aya::{Ebpf, programs::SchedClassifier};
 use super::{
     DatapathError, Lock, Options, Result,
     apply::Live,
-    causes, is_maps_dir,
+    causes,
+    host_flows::HostFlows,
+    is_maps_dir,
     load::{
         LINKS, Maps, TC_EGRESS, TC_INGRESS, check_pinned, draw_secret, for_this_kernel, load,
         program, refused, xdp_program,
@@ -25,6 +27,7 @@ pub struct Datapath {
     pub(super) twin: Ebpf,
     pub(super) maps: Maps,
     pub(super) records: Arc<Records>,
+    pub(super) host_flows: HostFlows,
     pub(super) live: Live,
     /// The host's ends of pods' cables that the programs are attached to.
     pub(super) pods: BTreeSet<u32>,
@@ -84,6 +87,7 @@ impl Datapath {
             twin,
             maps,
             records,
+            host_flows: HostFlows::open(&dir)?,
             live,
             pods: BTreeSet::new(),
             cgroup: None,

@@ -19,6 +19,7 @@ use lb_common::{
 use super::{
     Datapath, GoneFlows, Result, Unrecorded,
     generations::slots,
+    host_flows::HostFlows,
     maps_dir,
     named::Named,
     read::now,
@@ -49,6 +50,7 @@ pub struct Sweeper {
     /// Cells that somebody had in hand at the last sweep.
     stuck: BTreeSet<Stuck>,
     direct: Named<HashMap<MapData, Tuple, Direct>>,
+    host_flows: HostFlows,
     exceptions: Words,
     round: Words,
     frontends: Named<HashMap<MapData, Frontend, Entry>>,
@@ -69,6 +71,7 @@ impl Datapath {
             records: self.records.clone(),
             stuck: BTreeSet::new(),
             direct: Named::open(dir, "DIRECT")?,
+            host_flows: HostFlows::open(dir)?,
             exceptions: Words::open(dir, "EXCEPTIONS")?,
             round: Words::open(dir, "ROUND")?,
             frontends: Named::open(dir, "FRONTENDS")?,
@@ -117,6 +120,8 @@ impl Sweeper {
         swept.replies = self.records.remove_stray();
         self.records.free_stuck(&mut self.stuck);
         self.forget_direct(now)?;
+        self.host_flows
+            .sweep(now, |frontend| entries.contains_key(frontend))?;
         self.clear_exceptions();
         Ok(swept)
     }

@@ -138,6 +138,9 @@ pub struct NodePort {
     pub protocol: Protocol,
     /// On addresses of these families.
     pub families: BTreeSet<Family>,
+    /// Whether kube-proxy serves it. If Naru has served it until now, Naru keeps forwarding the flows
+    /// that it has, which kube-proxy does not know.
+    pub left_to_kube_proxy: bool,
 }
 
 impl std::fmt::Display for NodePort {
@@ -435,7 +438,7 @@ pub struct Snat {
 }
 
 impl Snat {
-    /// An address that the host itself uses too: its own sockets keep out of these `ports`.
+    /// An address of the host, of which `nat` flows may use these `ports`.
     pub const fn shared(addr: IpAddr, ports: RangeInclusive<u16>) -> Self {
         Self { addr, ports }
     }
@@ -444,7 +447,7 @@ impl Snat {
     pub const fn dedicated(addr: IpAddr) -> Self {
         Self {
             addr,
-            ports: config::DEDICATED_SNAT_PORTS,
+            ports: config::DEFAULT_SNAT_PORTS,
         }
     }
 }

@@ -152,7 +152,14 @@ impl Service {
 
     /// Whether packets that come in can reach it.
     pub fn takes_packets(&self) -> bool {
-        !(self.frontends.is_empty() && self.external.is_empty()) || self.node_port.is_some()
+        !(self.frontends.is_empty() && self.external.is_empty())
+            || self.served_node_port().is_some()
+    }
+
+    /// Returns its node port, unless kube-proxy serves that.
+    pub fn served_node_port(&self) -> Option<&NodePort> {
+        let node_port = self.node_port.as_ref();
+        node_port.filter(|node_port| !node_port.left_to_kube_proxy)
     }
 }
 

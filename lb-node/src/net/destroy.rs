@@ -137,7 +137,7 @@ fn number(cookie: [u8; 8]) -> u64 {
 }
 
 /// Sends a message and gathers the answers to it.
-fn ask<M>(flags: u16, message: M) -> io::Result<Vec<SockDiagMessage>>
+pub(super) fn ask<M>(flags: u16, message: M) -> io::Result<Vec<SockDiagMessage>>
 where
     M: NetlinkSerializable + NetlinkDeserializable + Into<NetlinkPayload<M>>,
 {

@@ -5,6 +5,7 @@
 //! The namespace is that of the thread that calls [`Network::open`] or
 //! [`Network::events`].
 
+mod connections;
 mod conntrack;
 mod destroy;
 mod events;
@@ -41,6 +42,7 @@ use tokio::{sync::Mutex, time::timeout};
 
 use self::prefixes::Prefixes;
 pub use self::{
+    connections::{Connection, visit_conntrack, visit_sockets},
     conntrack::be_liberal,
     destroy::{Connected, destroy},
     events::{Changes, Events},

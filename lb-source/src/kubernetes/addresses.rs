@@ -28,6 +28,8 @@ pub(super) struct Addresses {
     pub(super) cluster: BTreeSet<IpAddr>,
     /// Whether node ports that are written are served.
     pub(super) node_ports: bool,
+    /// Whether node ports that are written are kube-proxy's.
+    pub(super) node_ports_left: bool,
     /// Whether each port should have a node port.
     pub(super) wants_node_ports: bool,
     /// The families that it is of, as far as it says; empty where nothing tells.
@@ -37,7 +39,8 @@ pub(super) struct Addresses {
 impl Addresses {
     /// Whether there is a way to a port.
     pub(super) fn reach(&self, port: &Port) -> bool {
-        !self.cluster.is_empty() || self.take_packets(port)
+        let drains = self.node_ports_left && port.on_node.is_some();
+        !self.cluster.is_empty() || self.take_packets(port) || drains
     }
 
     /// Whether there is a way in to a port from outside.
@@ -98,14 +101,12 @@ pub(super) fn read(
             ));
             // Where that one sends packets on, or to whom it gives an address that is the nodes' own
             // to serve.
+            found.node_ports = true;
             if terms.beside_kube_proxy {
                 external = &[];
-            } else {
-                found.node_ports = true;
+            } else if !policies::has_ranges(service, spec) {
                 // Only addresses that Naru gives are guarded.
-                if !policies::has_ranges(service, spec) {
-                    found.external = balancer::served_elsewhere(service);
-                }
+                found.external = balancer::served_elsewhere(service);
             }
         }
         "NodePort" => (found.node_ports, found.wants_node_ports) = (true, true),
@@ -165,9 +166,11 @@ pub(super) fn read(
     found.families = families(declared, spec, &found);
     if terms.beside_kube_proxy {
         found.cluster.clear();
+        found.node_ports_left = found.node_ports;
         (found.node_ports, found.wants_node_ports) = (false, false);
     }
-    let on_node = found.wants_node_ports || found.node_ports && writes_node_ports(spec);
+    let has_node_ports = (found.node_ports || found.node_ports_left) && writes_node_ports(spec);
+    let on_node = found.wants_node_ports || has_node_ports;
     let named = [&found.load_balancer, &found.external, &found.cluster];
     let reachable = on_node || found.pooled || named.iter().any(|addresses| !addresses.is_empty());
     reachable.then_some(found)

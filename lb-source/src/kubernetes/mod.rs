@@ -254,7 +254,7 @@ fn translate_all(objects: &Objects, terms: &Terms, known: &mut Known) -> Outcome
         for (name, port) in &entry.found.ports {
             // An external IP may be the cluster IP of the same Service.
             let frontends: BTreeSet<_> = port.named().map(|it| Taken::Frontend(*it)).collect();
-            let on_node = port.node_port.as_ref();
+            let on_node = port.served_node_port();
             let on_node = on_node.map(|it| Taken::NodePort(it.port, it.protocol));
             let checked = port.health_check_port.map(Taken::HealthCheck);
             for frontend in frontends.into_iter().chain(on_node).chain(checked) {

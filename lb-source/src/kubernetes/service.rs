@@ -150,7 +150,9 @@ fn node_port(
     addresses: &Addresses,
     endpoints: &BTreeMap<SocketAddr, desired::Endpoint>,
 ) -> Option<NodePort> {
-    let number = port.on_node.filter(|_| addresses.node_ports)?;
+    let number = port
+        .on_node
+        .filter(|_| addresses.node_ports || addresses.node_ports_left)?;
     let mut targets = endpoints.keys().map(SocketAddr::port).chain(port.target);
     if !targets.all(|target| rules::same_port(port.protocol, number, target)) {
         return None;
@@ -166,6 +168,7 @@ fn node_port(
         port: number,
         protocol: port.protocol,
         families,
+        left_to_kube_proxy: addresses.node_ports_left,
     })
 }
 

@@ -146,7 +146,7 @@ impl State {
                     .filter(|it| !it.addr.to_ip().is_loopback())
                     .map(frontend)
                     .collect(),
-                node_port: service.node_port.as_ref().map(|it| it.port),
+                node_port: service.served_node_port().map(|node_port| node_port.port),
                 algorithm: table.algorithm().name().to_owned(),
                 slots: table.len(),
                 backends: taking.len(),

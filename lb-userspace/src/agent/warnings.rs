@@ -101,7 +101,6 @@ fn find(
     let mut warnings = BTreeSet::new();
     let image = &for_packets(image, desired);
     forwarding(settings, image, snapshot, &mut warnings);
-    ports((options, settings), image, snapshot, &mut warnings);
     snat(options, links, snapshot, &mut warnings);
     warnings.extend(lax_arp(settings, links, snapshot).filter(|_| options.announce));
     peers(options, image, desired, is_met, &mut warnings);
@@ -306,36 +305,6 @@ fn told(desired: &Desired) -> impl Iterator<Item = String> {
              router sends them to another node; leave that choice out"
         ))
     })
-}
-
-fn ports(
-    (options, settings): (&Options, &mut Settings),
-    image: &MapImage,
-    snapshot: &Snapshot,
-    warnings: &mut BTreeSet<String>,
-) {
-    let nat = image.backends.values().any(|it| it.mode() == Mode::Nat);
-    let range = settings.read("/proc/sys/net/ipv4/ip_local_port_range".to_owned());
-    let last = range.as_deref().and_then(|range| {
-        let (_, last) = range.split_once(char::is_whitespace)?;
-        last.trim().parse::<u16>().ok()
-    });
-    let host = snapshot.host_addresses();
-    let mut sources = image
-        .devices
-        .values()
-        .flat_map(|it| [it.snat_v4, it.snat_v6]);
-    let shared = sources.any(|it| host.contains(&it.addr.to_ip()));
-    let ours = &options.snat.ports;
-    if nat && shared && last.is_some_and(|last| last >= *ours.start()) {
-        warnings.insert(format!(
-            "this host's own connections may use the same ports as `nat` flows: \
-             net.ipv4.ip_local_port_range overlaps {}-{}; lower its end, or choose other \
-             --snat-ports",
-            ours.start(),
-            ours.end()
-        ));
-    }
 }
 
 /// The addresses of backends that packets reach by `nat`.

@@ -170,11 +170,11 @@ pub(super) struct Args {
           value_parser = clap::value_parser!(u32).range(1024..=16_777_216))]
     max_flows: u32,
     /// Source address of flows to backends on other nodes (SNAT); repeatable. It has to be an unused
-    /// address of the LAN, and provides 64,512 ports per backend [default: the interface's address]
+    /// address of the LAN [default: the interface's address]
     #[arg(long, value_name = "IP")]
     snat_address: Vec<IpAddr>,
     /// Source ports of flows to backends on other nodes, on this host's own addresses
-    #[arg(long, value_name = "FIRST-LAST", default_value = "61001-65535", value_parser = ports)]
+    #[arg(long, value_name = "FIRST-LAST", default_value = "1024-65535", value_parser = ports)]
     snat_ports: RangeInclusive<u16>,
     /// What to do with TCP flows whose backend was removed: reset them, or forward them until they
     /// end

@@ -122,7 +122,7 @@ fn summary(f: &mut fmt::Formatter<'_>, desired: &Desired) -> fmt::Result {
         let frontends: Vec<_> = service
             .named()
             .map(ToString::to_string)
-            .chain(service.node_port.iter().map(ToString::to_string))
+            .chain(service.served_node_port().map(ToString::to_string))
             .collect();
         let n = service.endpoints.len();
         writeln!(

@@ -47,7 +47,7 @@ fn carries_everything(scene: &Scene) {
             assert_eq!(seen, probe::at(CLIENT_ADDRESS, port), "the client's own");
         } else {
             assert_eq!(seen.ip(), scene.snat_address(), "the node's");
-            assert!(seen.port() >= 61_001, "{seen}");
+            assert!(seen.port() >= 1_024, "{seen}");
         }
         let began = Instant::now();
         assert_eq!(probe::assert_echoes([stream], BODY), [&*pod]);

@@ -53,6 +53,7 @@ mod routed;
 mod routers;
 mod self_test;
 mod service;
+mod sharing;
 mod sockets;
 mod speaker;
 mod status_page;

@@ -61,7 +61,7 @@ fn the_client_sees_the_virtual_ip_alone_and_pods_elsewhere_the_node_with_sound_c
     for packet in assert_conversation(&seen, NODE_ADDRESS, far.address) {
         assert!(packet.sound, "a wrong checksum: {packet:?}");
         if *packet.src.ip() == NODE_ADDRESS {
-            assert!(packet.src.port() >= 61_001, "{packet:?}");
+            assert!(packet.src.port() >= 1_024, "{packet:?}");
             assert_eq!(packet.dst, SocketAddrV4::new(far.address, 3000));
         }
     }

@@ -73,7 +73,7 @@ pub(crate) fn cases() {
                 let source = world.goes_by_nat(Xdp, &request, remote);
                 let (own, port) = source.rsplit_once(':').unwrap();
                 assert_eq!(own, side.own);
-                assert!((61_001..=65_535).contains(&port.parse().unwrap()), "{port}");
+                assert!((1_024..=65_535).contains(&port.parse().unwrap()), "{port}");
                 let again = world.goes_by_nat(Xdp, &next, remote);
                 assert_eq!(again, source, "a flow keeps its port");
                 world.answers(reply.to(&source), vip, client);

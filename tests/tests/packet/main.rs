@@ -35,6 +35,7 @@ mod fragments;
 mod frames;
 mod gone;
 mod hops;
+mod host_flows;
 mod ipv6;
 mod known;
 mod leave;
@@ -120,6 +121,7 @@ fn main() -> ExitCode {
     }
     if !some {
         hops::cases();
+        host_flows::cases();
         dsr::cases();
         errors::cases();
         announce::cases();

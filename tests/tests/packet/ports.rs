@@ -28,20 +28,44 @@ fn question(world: &mut World, n: u16) -> String {
 }
 
 pub(crate) fn cases() {
-    case("nat from an address that is for nothing else: 30,000 flows to one backend").holds(|| {
-        let mut world = World::small(&[], 1 << 15);
-        world.snat_from(Snat::dedicated([192, 168, 56, 50].into()));
-        world.change(&[service(&[WEB], &[REMOTE])]);
-        let mut used = BTreeSet::new();
-        for n in 0..30_000_u16 {
-            let client = format!("192.168.56.{}:{}", 60 + n / 10_000, 1024 + n % 10_000);
-            let (source, _) = endpoints(&world.run(&tcp(&client, WEB, SYN)));
-            assert!(source.starts_with("192.168.56.50:"), "{source}");
-            assert!(addr(&source).port() >= 1024, "privileged: {source}");
-            assert!(used.insert(source), "flow {n}: its port is given out twice");
+    case("nat with the default ports: 50,000 flows to one backend").holds(|| {
+        const FLOWS: u16 = 50_000;
+        for (protocol, frontend) in [("tcp", WEB), ("udp", &format!("{WEB}/udp"))] {
+            let mut world = World::small(&[service(&[frontend], &[REMOTE])], 1 << 16);
+            let mut used = BTreeSet::new();
+            for n in 0..FLOWS {
+                let client = format!("192.168.56.{}:{}", 60 + n / 10_000, 1024 + n % 10_000);
+                let (first, reply, next) = match protocol {
+                    "tcp" => (
+                        tcp(&client, WEB, SYN),
+                        tcp(REMOTE, WEB, SYN | ACK),
+                        tcp(&client, WEB, ACK),
+                    ),
+                    _ => (
+                        udp(&client, WEB, b"?"),
+                        udp(REMOTE, WEB, b"!"),
+                        udp(&client, WEB, b"?"),
+                    ),
+                };
+                let (source, _) = endpoints(&world.run(&first));
+                world.run(&reply.to(&source));
+                world.run(&next);
+                assert!(source.starts_with("192.168.56.101:"), "{source}");
+                assert!(addr(&source).port() >= 1024, "privileged: {source}");
+                assert!(used.insert(source), "flow {n}: its port is given out twice");
+            }
+            assert_eq!(world.verdicts()[&(Xdp, ForwardNat)], 2 * u64::from(FLOWS));
+            assert_eq!(
+                world.recorded(),
+                (FLOWS.into(), FLOWS.into()),
+                "some were displaced"
+            );
         }
-        assert_eq!(world.verdicts(), [((Xdp, ForwardNat), 30_000)].into());
-        assert_eq!(world.recorded(), (30_000, 30_000), "some were displaced");
+    });
+    case("nat from an address that is for nothing else").holds(|| {
+        let source = Snat::dedicated([192, 168, 56, 50].into());
+        let mut world = World::with_snat(&[service(&[WEB], &[REMOTE])], source);
+        assert!(connect(&mut world, 0).starts_with("192.168.56.50:"));
     });
     case("nat: no free port towards the backend").holds(|| {
         let mut world = four_ports(WEB);

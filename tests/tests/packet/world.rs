@@ -174,6 +174,7 @@ impl World {
     fn over(datapath: Lease, services: &[Service]) -> Self {
         let mut surroundings = node::surroundings(&DEFAULT_SNAT_PORTS);
         surroundings.sockets = true;
+        surroundings.node_port_addresses = SIDES.map(|side| addr(side.own).ip()).into();
         let ways = [("10.20.0.104", V4.own), ("fd00:20::104", V6.own)];
         let ways = ways.map(|(peer, own)| (addr(peer).ip(), addr(own).ip()));
         surroundings.tunnels = [("nuc04".to_owned(), ways.into())].into();

@@ -132,6 +132,7 @@ fn reached(
             port: 30000 + u16::from(n),
             protocol,
             families: [desired::Family::V4].into(),
+            left_to_kube_proxy: false,
         }),
         maglev_slots: maglev::LADDER[0],
         ..service

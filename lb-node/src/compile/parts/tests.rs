@@ -25,7 +25,7 @@ fn surroundings(sockets: bool) -> Surroundings {
 /// The policy of each part, with the addresses of its frontends and of its internal ones.
 fn of(service: &Service, sockets: bool) -> Vec<String> {
     let desired = named(std::slice::from_ref(service));
-    let parts = parts(&desired, &surroundings(sockets)).expect("no clash");
+    let parts = parts(&desired, &surroundings(sockets), &InUse::default()).expect("no clash");
     let addresses = |frontends: &BTreeSet<Frontend>| -> Vec<IpAddr> {
         frontends.iter().map(|it| it.addr.ip()).collect()
     };
@@ -84,7 +84,7 @@ fn a_cluster_ip_belongs_to_one_service_which_may_have_it_as_external_ip_too() {
     };
     service.external.clear();
     let desired = named(&[service, thief]);
-    let clash = parts(&desired, &surroundings(true))
+    let clash = parts(&desired, &surroundings(true), &InUse::default())
         .err()
         .map(|it| it.to_string());
     let clash = clash.expect("refused");
@@ -92,5 +92,5 @@ fn a_cluster_ip_belongs_to_one_service_which_may_have_it_as_external_ip_too() {
         clash.starts_with("10.96.0.1:80/tcp is a frontend of both"),
         "{clash}"
     );
-    assert!(parts(&desired, &surroundings(false)).is_ok());
+    assert!(parts(&desired, &surroundings(false), &InUse::default()).is_ok());
 }

@@ -94,6 +94,7 @@ fn an_own_address_comes_before_an_external_one_and_that_before_a_node_port() {
         port: 30_000,
         protocol: Protocol::Tcp,
         families: BTreeSet::from([Family::V4]),
+        left_to_kube_proxy: false,
     });
     // The lowest of all, and lower than the external one.
     let node_port = "192.0.2.1:30000";

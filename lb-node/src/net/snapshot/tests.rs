@@ -80,7 +80,7 @@ fn surroundings_leave_out_what_is_gone() {
     assert_eq!(surroundings.local_endpoints, [ip("10.244.1.5")].into());
     let uplink = DeviceFacts {
         name: "eth0".to_owned(),
-        snat_v4: Some(Snat::shared(ip("192.168.56.1"), 61_001..=65_535)),
+        snat_v4: Some(Snat::shared(ip("192.168.56.1"), 1_024..=65_535)),
         xdp_redirect: true,
         ..DeviceFacts::default()
     };

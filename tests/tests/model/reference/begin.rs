@@ -9,7 +9,10 @@ use super::{
     slots::{Slot, Table, handed},
     state::{Backend, Entry, LOW_PORTS, State, TRIPS},
 };
-use crate::wire::{TCP, Tuple};
+use crate::{
+    node,
+    wire::{TCP, Tuple},
+};
 
 impl State {
     /// Begins a flow, or goes on with one; none where no backend is there for it.
@@ -63,6 +66,10 @@ impl State {
             }
         }
         if first.is_none() && (table.slots.is_empty() || lost) {
+            // Conntrack may know a connection to the host's own address.
+            if packet.protocol == TCP && !packet.opens() && node::is_host(packet.dst) {
+                return Err(Verdict::HostPort.into());
+            }
             return Ok(None);
         }
         let id = match first {

@@ -44,7 +44,11 @@ fn cluster_ips_and_node_ports_are_left_to_a_kube_proxy_that_stays() {
     };
     let (ours, port) = on_terms(beside, None);
     let port = port.expect("a port");
-    assert!(ours && port.cluster.is_empty() && port.node_port.is_none());
+    assert!(ours && port.cluster.is_empty() && port.served_node_port().is_none());
+    assert!(
+        port.node_port.is_some(),
+        "its open flows are still forwarded"
+    );
 }
 
 #[test]
@@ -63,7 +67,9 @@ fn of_another_class_what_proxies_serve_is_served_and_claimed_by_nobody() {
         beside_kube_proxy: true,
         ..Terms::default()
     };
-    assert_eq!(on_terms(beside, Some("example.org/other")).1, None);
+    let (_, port) = on_terms(beside, Some("example.org/other"));
+    let port = port.expect("a port whose node port may have open flows");
+    assert!(!port.takes_packets() && port.cluster.is_empty());
 }
 
 #[test]

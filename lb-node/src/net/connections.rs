@@ -1,0 +1,178 @@
+//! The connections that the kernel's stack has open: conntrack entries and connected sockets.
+
+use std::{fs, io, net::IpAddr};
+
+use lb_common::{Port, Protocol, Tuple};
+use netlink_packet_sock_diag::{
+    AF_INET, AF_INET6, SockDiagMessage,
+    inet::{ExtensionFlags, InetRequest, SocketId, StateFlags},
+};
+use rtnetlink::{
+    packet_core::{
+        ErrorBuffer, NLM_F_DUMP, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR, NetlinkBuffer,
+        NlasIterator,
+    },
+    sys::{Socket, SocketAddr as NetlinkAddr, protocols::NETLINK_NETFILTER},
+};
+
+use super::destroy::ask;
+
+/// The number of conntrack entries in this network namespace. The file is missing without conntrack.
+const CONNTRACK_COUNT: &str = "/proc/sys/net/netfilter/nf_conntrack_count";
+/// Conntrack's longest timeout for a connection that is not established, in seconds.
+const TRANSIENT_TIMEOUT: u32 = 300;
+
+// From linux/netfilter/nfnetlink.h and nfnetlink_conntrack.h.
+const IPCTNL_MSG_CT_GET: u16 = 1 << 8 | 1;
+const NFGENMSG_LEN: usize = 4;
+const CTA_TUPLE_ORIG: u16 = 1;
+const CTA_TUPLE_REPLY: u16 = 2;
+const CTA_TIMEOUT: u16 = 7;
+const CTA_TUPLE_IP: u16 = 1;
+const CTA_TUPLE_PROTO: u16 = 2;
+const CTA_IP_SRC: [u16; 2] = [1, 3];
+const CTA_IP_DST: [u16; 2] = [2, 4];
+const CTA_PROTO_NUM: u16 = 1;
+const CTA_PROTO_SRC_PORT: u16 = 2;
+const CTA_PROTO_DST_PORT: u16 = 3;
+
+/// A connection of the stack, by the tuples that its two directions have before any NAT.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Connection {
+    /// Packets of the side that opened it. For a socket, the local side.
+    pub original: Tuple,
+    /// Packets of the other side.
+    pub reply: Tuple,
+    /// Whether it is an established TCP or SCTP connection, which may be idle for long.
+    pub established: bool,
+}
+
+/// Calls `visit` for each conntrack entry of this network namespace that has ports.
+///
+/// # Errors
+/// If the kernel tracks connections but refuses to list them.
+pub fn visit_conntrack(mut visit: impl FnMut(Connection)) -> io::Result<()> {
+    match fs::read_to_string(CONNTRACK_COUNT) {
+        Ok(count) if count.trim() != "0" => {}
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        _ => return Ok(()),
+    }
+    let socket = Socket::new(NETLINK_NETFILTER)?;
+    socket.connect(&NetlinkAddr::new(0, 0))?;
+    // An nfgenmsg of zeros asks for both families.
+    let mut request = [0; 16 + NFGENMSG_LEN];
+    let length = request.len() as u32;
+    let mut header = NetlinkBuffer::new(&mut request[..]);
+    header.set_length(length);
+    header.set_message_type(IPCTNL_MSG_CT_GET);
+    header.set_flags(NLM_F_REQUEST | NLM_F_DUMP);
+    socket.send(&request, 0)?;
+    loop {
+        let (datagram, _) = socket.recv_from_full()?;
+        let mut rest = datagram.as_slice();
+        while !rest.is_empty() {
+            let message = NetlinkBuffer::new_checked(&rest).map_err(io::Error::other)?;
+            match message.message_type() {
+                NLMSG_DONE => return Ok(()),
+                NLMSG_ERROR => {
+                    let error = ErrorBuffer::new_checked(message.payload());
+                    let code = error.map_err(io::Error::other)?.code();
+                    return Err(io::Error::from_raw_os_error(code.map_or(0, |c| -c.get())));
+                }
+                _ => parse_entry(message.payload())
+                    .into_iter()
+                    .for_each(&mut visit),
+            }
+            let length = (message.length() as usize).next_multiple_of(4);
+            rest = rest.get(length..).unwrap_or_default();
+        }
+    }
+}
+
+/// Calls `visit` for each connected TCP and UDP socket of this network namespace. Conntrack knows
+/// them only on a host with stateful firewall rules.
+///
+/// # Errors
+/// If the kernel refuses to list them. A kernel without a protocol's sock_diag module lists none.
+pub fn visit_sockets(mut visit: impl FnMut(Connection)) -> io::Result<()> {
+    for protocol in [Protocol::Tcp, Protocol::Udp] {
+        for (family, socket_id) in [
+            (AF_INET, SocketId::new_v4()),
+            (AF_INET6, SocketId::new_v6()),
+        ] {
+            let request = SockDiagMessage::InetRequest(InetRequest {
+                family,
+                protocol: protocol as u8,
+                extensions: ExtensionFlags::empty(),
+                states: StateFlags::ESTABLISHED | StateFlags::CLOSE_WAIT | StateFlags::FIN_WAIT2,
+                socket_id,
+            });
+            let responses = match ask(NLM_F_REQUEST | NLM_F_DUMP, request) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                responses => responses?,
+            };
+            for response in responses {
+                let SockDiagMessage::InetResponse(response) = response else {
+                    continue;
+                };
+                let id = response.header.socket_id;
+                let original = Tuple::new(
+                    id.source_address.to_canonical().into(),
+                    Port::new(id.source_port),
+                    id.destination_address.to_canonical().into(),
+                    Port::new(id.destination_port),
+                    protocol as u8,
+                );
+                visit(Connection {
+                    original,
+                    reply: original.reversed(),
+                    established: protocol == Protocol::Tcp,
+                });
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Parses a conntrack entry in place, because a busy node has hundreds of thousands.
+fn parse_entry(payload: &[u8]) -> Option<Connection> {
+    let attributes = payload.get(NFGENMSG_LEN..)?;
+    let timeout =
+        find_attribute(attributes, &[CTA_TIMEOUT]).and_then(|value| value.try_into().ok());
+    Some(Connection {
+        original: parse_tuple(find_attribute(attributes, &[CTA_TUPLE_ORIG])?)?,
+        reply: parse_tuple(find_attribute(attributes, &[CTA_TUPLE_REPLY])?)?,
+        // An entry that is offloaded to a flowtable has no timeout.
+        established: timeout.is_none_or(|seconds| u32::from_be_bytes(seconds) > TRANSIENT_TIMEOUT),
+    })
+}
+
+fn parse_tuple(attributes: &[u8]) -> Option<Tuple> {
+    let network = find_attribute(attributes, &[CTA_TUPLE_IP])?;
+    let transport = find_attribute(attributes, &[CTA_TUPLE_PROTO])?;
+    let address = |kinds: &[u16]| {
+        let octets = find_attribute(network, kinds)?;
+        let v4 = <[u8; 4]>::try_from(octets).map(IpAddr::from);
+        v4.or_else(|_| <[u8; 16]>::try_from(octets).map(IpAddr::from))
+            .ok()
+    };
+    let port = |kind| {
+        let octets = find_attribute(transport, &[kind])?.try_into().ok()?;
+        Some(Port::new(u16::from_be_bytes(octets)))
+    };
+    Some(Tuple::new(
+        address(&CTA_IP_SRC)?.into(),
+        port(CTA_PROTO_SRC_PORT)?,
+        address(&CTA_IP_DST)?.into(),
+        port(CTA_PROTO_DST_PORT)?,
+        *find_attribute(transport, &[CTA_PROTO_NUM])?.first()?,
+    ))
+}
+
+/// Returns the value of the first netlink attribute that is of one of these kinds.
+fn find_attribute<'a>(attributes: &'a [u8], kinds: &[u16]) -> Option<&'a [u8]> {
+    let mut attributes = NlasIterator::new(attributes).map_while(Result::ok);
+    let attribute = attributes.find(|attribute| kinds.contains(&attribute.kind()))?;
+    let length = usize::from(attribute.length());
+    attribute.into_inner().get(4..length)
+}
