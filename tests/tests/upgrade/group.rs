@@ -200,8 +200,13 @@ pub fn upgrade_and_downgrade(release: Release) {
             group.assert_modes(&upgraded, release);
             for arping in arpings {
                 let replies = arping.stop().unwrap();
-                let silent = replies.without(Duration::ZERO, ARP_PERIOD);
-                let contested = replies.with_several(Duration::ZERO);
+                // Counting probes, not time, leaves out stalls of the probing thread.
+                let duration_with = |owners: fn(usize) -> bool| {
+                    let probes = replies.0.iter().filter(|probe| owners(probe.replies.len()));
+                    ARP_PERIOD * u32::try_from(probes.count()).unwrap()
+                };
+                let silent = duration_with(|owners| owners == 0);
+                let contested = duration_with(|owners| owners > 1);
                 assert!(
                     silent < Duration::from_secs(1),
                     "{step}: no owner for {silent:?}"
