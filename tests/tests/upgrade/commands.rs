@@ -77,9 +77,21 @@ pub fn compare(release: Release) {
     let mut compared = 0;
     for subcommand in subcommands {
         let [old, new] = run_both(&format!("{subcommand} --help"));
-        let new = flags(&stdout(&new));
+        let new_help = stdout(&new);
+        let new = flags(&new_help);
         for (flag, mut facts) in flags(&stdout(&old)) {
             compared += 1;
+            // A flag may describe its values in words instead of listing them.
+            let lists_values =
+                |facts: &BTreeSet<String>| facts.iter().any(|fact| fact.starts_with("value "));
+            if !new.get(&flag).is_some_and(lists_values) {
+                let (_, text) = new_help
+                    .split_once(&format!("  {flag} "))
+                    .unwrap_or_default();
+                let paragraph = text.split("\n\n").next().unwrap_or_default();
+                let is_named = |value: &str| paragraph.contains(value);
+                facts.retain(|fact| !fact.strip_prefix("value ").is_some_and(is_named));
+            }
             if CHANGED_DEFAULTS.contains(&flag.as_str()) {
                 facts.retain(|fact| !fact.starts_with("default"));
             }
