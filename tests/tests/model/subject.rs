@@ -47,6 +47,7 @@ pub(crate) struct Subject {
     datapath: Datapath,
     records: Records,
     direct: Table<Key, lb_common::Direct>,
+    host_flows: Table<Key, lb_common::HostFlow>,
     fragments: Table<Key, u64>,
     affinity: Table<Client, Affinity>,
     visitors: Words,
@@ -85,6 +86,7 @@ impl Subject {
         Self {
             records: Records::open(&pins.0).expect("tables of flows"),
             direct: table(&pins, "DIRECT"),
+            host_flows: table(&pins, "HOST_FLOWS"),
             fragments: table(&pins, "FRAGMENTS"),
             affinity: table(&pins, "AFFINITY"),
             visitors: Words::open(&pins, "VISITORS", VISITORS),
@@ -176,6 +178,14 @@ impl Subject {
             .datapath
             .test_run(hook, frame, index)
             .unwrap_or_else(|error| panic!("{}: {frame:02x?}: {error}", hook.name()));
+        // The reference has no host flows; the packet tier covers them.
+        if hook == Hook::TcEgress {
+            let host_flows = self.host_flows.get_mut();
+            let tuples: Vec<Key> = host_flows.keys().flatten().collect();
+            for tuple in tuples {
+                host_flows.remove(&tuple).expect("a host flow");
+            }
+        }
         Made {
             act: Act::of(hook, made.action),
             bytes: made.bytes,
