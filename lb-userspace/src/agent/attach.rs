@@ -12,13 +12,14 @@ use super::{
     state::{State, announceable},
 };
 use crate::{
+    datapath::AttachMode,
     desired::{Desired, Node},
     net::{NetError, Snapshot},
 };
 
 impl State {
     /// Selects the interfaces for a starting agent. Returns those to write into the maps before anything is
-    /// attached, none of them with XDP redirect, which is known only after attaching.
+    /// attached, each with whether it runs native XDP. For a new interface that is known only after attaching.
     pub(super) async fn select_first_interfaces(
         &mut self,
         snapshot: &Snapshot,
@@ -44,7 +45,18 @@ impl State {
         if !first.is_disjoint(&inherited) {
             first.retain(|index| inherited.contains(index));
         }
-        Ok(first.into_iter().map(|index| (index, false)).collect())
+        // A native program stays native. If the maps said otherwise for a moment, TC ingress would process
+        // packets that XDP has already rewritten.
+        let keeps_native = |index: u32| {
+            let device = self.in_force.image.devices.get(&index);
+            self.options.attach != AttachMode::Generic
+                && inherited.contains(&index)
+                && device.is_some_and(|device| device.xdp_redirect != 0)
+        };
+        Ok(first
+            .into_iter()
+            .map(|index| (index, keeps_native(index)))
+            .collect())
     }
 
     /// Brings the selection of interfaces up to date with the services and the routes.
