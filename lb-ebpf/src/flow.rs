@@ -3,7 +3,6 @@
 use aya_ebpf::helpers::generated::{bpf_jiffies64, bpf_ktime_get_coarse_ns};
 use lb_common::{
     Addr, Backend, BackendId, Ends, Entry, Flow, FlowState, Mode, Protocol, SnatSource, Tuple,
-    Verdict,
     device::LOW_PORTS,
     flow::{self, tcp_flag, tick},
 };

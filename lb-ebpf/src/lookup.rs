@@ -91,8 +91,8 @@ pub fn arrive(ctx: Context<'_>, headers: &mut Headers, work: &mut Work) -> Resul
                         return Err(Verdict::LeftToTc);
                     }
                     work.arrival.entry = *entry;
-                    // SAFETY: the value is one word.
                     if usage.contains(AddressUse::HOST)
+                        // SAFETY: the value is one word.
                         && let Some(node_port) = unsafe { NODE_PORTS.get(frontend) }
                     {
                         work.arrival.node_port = *node_port;
