@@ -158,7 +158,10 @@ fn run(tests: &Path, args: &Args) -> String {
             "--focus={}",
             args.focus.as_deref().unwrap_or(selection::FOCUS)
         ))
-        .arg(format!("--skip={}", selection::skipped(args.ip_families)))
+        .arg(format!(
+            "--skip={}",
+            selection::skipped(args.ip_families, args.pod_network())
+        ))
         .arg(format!("--json-report={REPORT}"))
         .arg(format!("--output-dir={}", dir.display()))
         .arg(tests)

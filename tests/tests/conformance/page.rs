@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::{
     Outcome, outcomes,
-    selection::{LEFT_OUT, LEFT_OUT_OF_IPV6},
+    selection::{LEFT_OUT, LEFT_OUT_OF_IPV6, LEFT_OUT_OF_TUNNELS},
 };
 
 /// The first cell of the table of results.
@@ -90,7 +90,9 @@ fn render_page(columns: &Columns, skipped: &[Outcome]) -> String {
     let left_out = LEFT_OUT.map(|(pattern, why)| format!("| `{}` | {why} |\n", cell(pattern)));
     let (pattern, why) = LEFT_OUT_OF_IPV6;
     let of_ipv6 = format!("| `{}` | with IPv6 alone: {why} |\n", cell(pattern));
-    let left_out = left_out.concat() + &of_ipv6;
+    let (pattern, why) = LEFT_OUT_OF_TUNNELS;
+    let of_tunnels = format!("| `{}` | with a tunnel: {why} |\n", cell(pattern));
+    let left_out = left_out.concat() + &of_ipv6 + &of_tunnels;
     let version = env::var("NARU_KUBERNETES").unwrap_or_default();
     let table = render_table(columns);
     format!(

@@ -1,6 +1,6 @@
 //! Which of the upstream tests concern what Naru does, and why others are left out.
 
-use naru_lab::IpFamilies;
+use naru_lab::{IpFamilies, PodNetwork};
 
 /// What a load balancer and a proxy of Services do.
 pub(crate) const FOCUS: &str = r"\[sig-network\] (Services?|LoadBalancers|Networking|Conntrack|Connectivity|EndpointSlice|DNS|HostPort|NoSNAT|Topology Hints|Traffic Distribution|LocalhostNodePorts|Proxy|KubeProxy|\[Feature:IPv6DualStack\])";
@@ -39,9 +39,18 @@ pub(crate) const LEFT_OUT_OF_IPV6: (&str, &str) = (
     "it takes what is before the first colon for the client's address",
 );
 
-/// A regular expression for those that do not run in a cluster of these families.
-pub(crate) fn skipped(families: IpFamilies) -> String {
-    let left_out = LEFT_OUT.map(|(pattern, _)| pattern).join("|");
+/// The test that is left out where pods are behind a tunnel, with the reason.
+pub(crate) const LEFT_OUT_OF_TUNNELS: (&str, &str) = (
+    r"NodePort and HealthCheckNodePort correctly",
+    "it wants a node's LAN address as the source at a pod of another node, but the pod network masquerades that to the tunnel's address; on Flannel it fails with kube-proxy, too",
+);
+
+/// A regular expression for those that do not run in a cluster of these families and this pod network.
+pub(crate) fn skipped(families: IpFamilies, network: PodNetwork) -> String {
+    let mut left_out = LEFT_OUT.map(|(pattern, _)| pattern).join("|");
+    if network != PodNetwork::Lab {
+        left_out = format!("{left_out}|{}", LEFT_OUT_OF_TUNNELS.0);
+    }
     let dual_stack = r"\[Feature:IPv6DualStack\]";
     match families {
         IpFamilies::Ipv4 => format!("{left_out}|{dual_stack}"),
