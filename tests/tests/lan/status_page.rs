@@ -14,8 +14,9 @@ fn the_status_page_shows_names_as_text_and_needs_nothing_from_elsewhere() {
         client.namespace().sh(&words).unwrap()
     };
     let mut pods: Vec<_> = scene.pods().iter().map(Endpoint::from).collect();
-    pods[0].node = "<img src=x onerror=alert(1)>".to_owned();
-    pods[1].pod = "x'><script>alert(2)</script>".to_owned();
+    // The second pod is remote. A local pod with another node's name would be unreachable.
+    pods[1].node = "<img src=x onerror=alert(1)>".to_owned();
+    pods[0].pod = "x'><script>alert(2)</script>".to_owned();
     scene.set_endpoints(pods);
     let page = || curl(&format!("http://{at}/"));
     let text = ["&lt;img src=x onerror=alert(1)&gt;", "x'&gt;&lt;script&gt;"];
