@@ -1,6 +1,7 @@
 //! What spares packets a lookup: addresses that concern nobody here, frontends and
 //! interfaces by short keys, and next hops while the network stays as it is.
 
+use imbl::OrdMap;
 use lb_common::{
     Addr, AddressUse, Device, Frontend, Hook, Near, NearFrontend, exceptions, filter, flow,
     near::Place,
@@ -18,7 +19,12 @@ impl Datapath {
     /// Lets packets of these addresses through to the lookups, beside those that are let through
     /// already: before anything is known of them.
     pub(super) fn open_filter(&mut self, Change { before, image }: &Change<'_>) {
-        let addresses = differing(&before.addresses, &image.addresses);
+        // The first interface without native XDP needs the addresses of all local backends at TC.
+        let all_anew = tc_is_first(image.devices.values()) && !tc_is_first(before.devices.values());
+        let addresses = match all_anew {
+            true => differing(&OrdMap::new(), &image.addresses),
+            false => differing(&before.addresses, &image.addresses),
+        };
         let primaries = differing(&before.primaries, &image.primaries);
         let uses = addresses.iter().map(|(addr, usage)| (addr, *usage));
         let backends = primaries.iter().map(|(backend, _)| backend);
