@@ -179,6 +179,7 @@ pub fn upgrade_and_downgrade(release: Release) {
         let is_upgrade = program == naru();
         for node in NODES {
             let step = format!("{direction}-{node}");
+            println!("{step}");
             if !is_upgrade && !release.clean_downgrade {
                 traffic.clear();
             }
@@ -219,8 +220,14 @@ pub fn upgrade_and_downgrade(release: Release) {
             group.assert_new_service_is_served(&step, &mut assigned);
 
             traffic.push(Traffic::start(&client, &targets));
+            // A starting release misses packets to its pods' own addresses, see docs/operating.md.
+            let excused: &[&str] = if is_upgrade {
+                &[]
+            } else {
+                &["nat", "nat-maglev"]
+            };
             for traffic in &mut traffic {
-                traffic.assert_unbroken(&step);
+                traffic.assert_unbroken(&step, excused);
             }
             // The oldest connections stay, and those that this step has opened.
             if traffic.len() > 2 {

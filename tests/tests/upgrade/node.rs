@@ -61,7 +61,7 @@ pub fn upgrade_and_downgrade(release: Release) {
     let mut traffic = vec![Traffic::start(client, &targets)];
     let (assigned, backends) = (addresses(&agent), list_backends(&agent));
     assert!(backends.iter().any(|backend| backend.contains("\"nat\"")));
-    let old_schema = output_schema(&site, &agent, &targets[0], &drained);
+    let old_schema = output_schema(&site, &agent, &targets[1], &drained);
     let (state, maps) = (read_state(&agent), pinned_maps(&agent));
 
     for (step, program) in [
@@ -80,8 +80,10 @@ pub fn upgrade_and_downgrade(release: Release) {
         // Connections that this version opens have to survive the next step too.
         site.wait_for_targets(&agent, &services);
         traffic.push(Traffic::start(client, &targets));
+        // A starting release misses packets to its pods' own addresses, see docs/operating.md.
+        let excused: &[&str] = if is_upgrade { &[] } else { &["pod address"] };
         for traffic in &mut traffic {
-            traffic.assert_unbroken(step);
+            traffic.assert_unbroken(step, excused);
         }
         let curl = format!("curl -fsS --noproxy '*' --max-time 5 http://{CLUSTER_IP}/");
         cgroup.run(lab.node(NODE).command("sh"), &curl).unwrap();
@@ -99,7 +101,7 @@ pub fn upgrade_and_downgrade(release: Release) {
             "{step}: maps were replaced"
         );
         if is_upgrade {
-            let new_schema = output_schema(&site, &agent, &targets[0], &drained);
+            let new_schema = output_schema(&site, &agent, &targets[1], &drained);
             let lost: Vec<_> = old_schema.difference(&new_schema).collect();
             assert!(lost.is_empty(), "{step}: lost {lost:#?}");
         } else {
@@ -141,7 +143,7 @@ fn list_backends(agent: &Agent) -> BTreeSet<String> {
         .collect()
 }
 
-/// Lists the JSON fields of the commands that ask the agent, and its metrics.
+/// Lists the JSON fields of the commands that ask the agent, and its metrics. `target` uses Maglev.
 fn output_schema(site: &Site, agent: &Agent, target: &Target, drained: &str) -> BTreeSet<String> {
     let (vip, frontend) = (target.address.ip().to_string(), target.address.to_string());
     let mut schema = metrics_schema(site.lab.node(NODE));
@@ -153,9 +155,13 @@ fn output_schema(site: &Site, agent: &Agent, target: &Target, drained: &str) -> 
         &["pools"],
         &["owner", &vip],
         &["drain", drained],
-        &["explain", "192.168.56.1:9000", &frontend],
     ] {
         schema.extend(json_schema(call[0], &agent.json(call).unwrap()));
+    }
+    // The fields depend on the backend's mode, and Maglev spreads these clients over all backends.
+    for port in 9000..9016 {
+        let explained = agent.json(&["explain", &format!("192.168.56.1:{port}"), &frontend]);
+        schema.extend(json_schema("explain", &explained.unwrap()));
     }
     schema
 }

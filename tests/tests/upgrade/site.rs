@@ -16,11 +16,12 @@ use crate::traffic::Target;
 /// The time allowed for anything that a test waits for.
 const PATIENCE: Duration = Duration::from_secs(30);
 
+/// The election gives each node one of the first three addresses.
 const POOL: &str = "\
 apiVersion: metallb.io/v1beta1
 kind: IPAddressPool
 metadata: {name: lan, namespace: metallb-system}
-spec: {addresses: [192.168.56.11-192.168.56.39]}
+spec: {addresses: [192.168.56.18-192.168.56.39]}
 ---
 apiVersion: metallb.io/v1beta1
 kind: L2Advertisement

@@ -20,7 +20,8 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// Naru always keeps a flow entry for client ports below 32768, so half of the connections use them.
-static NEXT_LOW_PORT: AtomicU16 = AtomicU16::new(10_000);
+/// The lab reserves the ports from 20000 on, so that no other connection has one.
+static NEXT_LOW_PORT: AtomicU16 = AtomicU16::new(20_000);
 
 /// An address that clients use.
 #[derive(Clone, Debug)]
@@ -116,6 +117,8 @@ struct Progress {
 pub struct Traffic {
     idle: Vec<Connection>,
     busy: Background<Progress>,
+    /// The number of faults of `busy` that earlier steps have judged.
+    judged: usize,
 }
 
 impl Traffic {
@@ -157,17 +160,27 @@ impl Traffic {
             }
             Ok(())
         });
-        Self { idle, busy }
+        Self {
+            idle,
+            busy,
+            judged: 0,
+        }
     }
 
-    /// Asserts that no request has failed so far, and that every connection still reaches its pod.
+    /// Asserts that no request has failed since the last call, and that every connection still reaches
+    /// its pod. Busy connections to the `excused` targets may have been reset.
     #[track_caller]
-    pub fn assert_unbroken(&mut self, step: &str) {
+    pub fn assert_unbroken(&mut self, step: &str, excused: &[&str]) {
         let enough = self.busy.so_far().rounds + 5;
         let mut faults = wait_for("more requests are sent", || {
             let Progress { rounds, faults } = self.busy.so_far();
-            let is_done = rounds >= enough || !faults.is_empty();
-            is_done.then_some(faults).ok_or(rounds)
+            (rounds >= enough).then_some(faults).ok_or(rounds)
+        });
+        let judged = std::mem::replace(&mut self.judged, faults.len());
+        faults.drain(..judged);
+        faults.retain(|fault| {
+            let is_busy = |name: &&str| fault.starts_with(&format!("{name}: busy connection"));
+            !(fault.contains("reset by peer") && excused.iter().any(is_busy))
         });
         faults.extend(check(&mut self.idle, "idle"));
         assert!(
