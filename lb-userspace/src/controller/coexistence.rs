@@ -1,10 +1,12 @@
 //! Sharing Services with another controller, such as MetalLB's during a migration.
 //!
-//! No API says whether such a controller runs, so two rules apply at all times:
+//! No API says whether such a controller runs, so these rules apply at all times:
 //!
 //! - An address that another writer puts into a Service's status is adopted, if the pools allow it.
 //! - If another writer reverts this controller's write twice, further writes to that Service are
 //!   postponed.
+//! - A pool's counters are rewritten at most once a minute while they stay the same. MetalLB counts
+//!   addresses that Naru never assigns, and restores its own counters at once.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,12 +15,13 @@ use std::{
 };
 
 use k8s_openapi::api::core::v1::Service;
+use serde_json::Value;
 
 use super::plan::{Write, name_of};
 use crate::{
     desired::BalancerName,
     ipam::{Entry, Ledger},
-    source::kubernetes,
+    source::{kubernetes, metallb::types::IpAddressPool},
 };
 
 /// The pause after the second revert. It doubles with each further one.
@@ -29,6 +32,10 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(600);
 /// The recent history of each Service's status.
 #[derive(Default)]
 pub(super) struct Coexistence(BTreeMap<BalancerName, History>);
+
+/// The last patch of each pool's status, with its time.
+#[derive(Default)]
+pub(super) struct PoolWrites(BTreeMap<BalancerName, (Value, Instant)>);
 
 #[derive(Default)]
 struct History {
@@ -102,6 +109,31 @@ impl Coexistence {
                 });
             }
         }
+    }
+}
+
+impl PoolWrites {
+    /// Removes the writes that repeat a recent one, and records the others.
+    pub(super) fn postpone_repeated<'a>(
+        &mut self,
+        pools: impl Iterator<Item = &'a IpAddressPool>,
+        writes: &mut Vec<Write>,
+        now: Instant,
+    ) {
+        // A pool without a status is new, whatever was written under its name.
+        let with_status = pools.filter(|pool| pool.status.is_some());
+        let with_status: BTreeSet<_> = with_status.map(|pool| name_of(&pool.metadata)).collect();
+        self.0.retain(|name, (_, at)| {
+            with_status.contains(name) && now.duration_since(*at) < FIRST_PAUSE
+        });
+        writes.retain(|write| {
+            let last = self.0.get(&write.balancer());
+            let repeats = last.is_some_and(|(patch, _)| *patch == write.patch);
+            if !repeats {
+                self.0.insert(write.balancer(), (write.patch.clone(), now));
+            }
+            !repeats
+        });
     }
 }
 

@@ -30,7 +30,7 @@ use tokio::{
 };
 
 use self::{
-    coexistence::Coexistence,
+    coexistence::{Coexistence, PoolWrites},
     lan::{Findings, LOOK, Lan},
     lease::{Candidate, Seat},
     plan::Event,
@@ -151,6 +151,7 @@ async fn lead(
 struct Office {
     ledger: Ledger,
     coexistence: Coexistence,
+    pool_writes: PoolWrites,
     refused: BTreeMap<BalancerName, Refusal>,
     /// What agents had found out.
     findings: Findings,
@@ -217,14 +218,22 @@ impl Office {
                 events.push(event);
             }
         }
-        let pools = plan::pools(scene.pools.iter().map(|it| &it.object), &assignment);
+        let pool_objects = || scene.pools.iter().map(|pool| &pool.object);
+        let mut pools = plan::pools(pool_objects(), &assignment);
+        self.pool_writes
+            .postpone_repeated(pool_objects(), &mut pools, Instant::now());
         let mut writes = plan::services(services(), &assignment);
         let postponed = self
             .coexistence
             .postpone_contested(&mut writes, Instant::now());
         let (written, mut failures) = writer.services(writes).await;
         self.coexistence.record_writes(&written, Instant::now());
-        failures.extend(writer.pools(pools).await);
+        let pool_failures = writer.pools(pools).await;
+        if !pool_failures.is_empty() {
+            // The retry must not count as a repetition.
+            self.pool_writes = PoolWrites::default();
+        }
+        failures.extend(pool_failures);
         failures.extend(gateways::write(writer.client(), &scene.gateways, &assignment).await);
         for (event, failure) in writer.tell(events).await {
             self.untold.push(event);

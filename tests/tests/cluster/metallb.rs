@@ -186,7 +186,11 @@ fn assert_no_fight(kube: &Kube) {
     wait("no object is written for 12 s", || {
         let before = versions();
         sleep(Duration::from_secs(12));
-        versions() == before
+        let after = versions();
+        for line in after.lines().filter(|line| !before.contains(line)) {
+            println!("written: {line}");
+        }
+        after == before
     });
 }
 
