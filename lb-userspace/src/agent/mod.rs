@@ -87,7 +87,7 @@ pub struct Options {
     pub attach: AttachMode,
     /// The cgroup whose processes are served at their sockets, if any are.
     pub cgroup: Option<PathBuf>,
-    /// Who serves cluster IPs and node ports; none: the source is not a cluster.
+    /// The detection of kube-proxy. `None` if the source is not a cluster.
     pub kube_proxy: Option<crate::kube_proxy::Handle>,
     /// This node's name, compared with the endpoints' `nodeName`.
     pub node: String,

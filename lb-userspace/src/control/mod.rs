@@ -131,7 +131,7 @@ pub struct Status {
     /// The cgroup whose processes are served at their sockets, if any are.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cgroup: Option<PathBuf>,
-    /// Who serves cluster IPs and node ports; none outside a cluster.
+    /// The program that serves cluster IPs and node ports. `None` outside a cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service_proxy: Option<crate::kube_proxy::ServiceProxy>,
     /// The source of services.
