@@ -329,3 +329,16 @@ impl Maps {
         self.formers.read()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pinned_maps_match_the_golden_file() {
+        let mut names = PINNED.map(|(name, ..)| name);
+        names.sort_unstable();
+        let golden = include_str!("../../../tests/formats/pinned-maps.txt");
+        assert_eq!(names[..], golden.lines().collect::<Vec<_>>());
+    }
+}

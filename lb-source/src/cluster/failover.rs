@@ -204,3 +204,16 @@ fn slice_addresses(slice: &EndpointSlice) -> BTreeSet<SocketAddr> {
     ips.filter_map(|ip| Some(SocketAddr::new(ip.parse().ok()?, port)))
         .collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn golden_state_file_survives_a_round_trip() {
+        let golden = include_str!("../../../tests/formats/api-servers.json");
+        let parsed: Stored = serde_json::from_str(golden).unwrap();
+        let expected: serde_json::Value = serde_json::from_str(golden).unwrap();
+        assert_eq!(serde_json::to_value(parsed).unwrap(), expected);
+    }
+}

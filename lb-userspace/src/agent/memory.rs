@@ -215,4 +215,12 @@ mod tests {
         assert_eq!(all[..3], expected.map(|it| Some(it.to_owned())));
         assert_eq!(all[3], None);
     }
+
+    #[test]
+    fn golden_state_file_survives_a_round_trip() {
+        let golden = include_str!("../../../tests/formats/state.json");
+        let parsed: Memory = serde_json::from_str(golden).unwrap();
+        let expected: Value = serde_json::from_str(golden).unwrap();
+        assert_eq!(serde_json::to_value(parsed).unwrap(), expected);
+    }
 }

@@ -205,4 +205,12 @@ mod tests {
             "{report}"
         );
     }
+
+    #[test]
+    fn json_report_matches_the_golden_file() {
+        let report = check(&golden("pools")).json();
+        let keys: Vec<_> = report.as_object().unwrap().keys().collect();
+        let expected = include_str!("../../../tests/formats/check-keys.txt");
+        assert_eq!(keys, expected.lines().collect::<Vec<_>>());
+    }
 }

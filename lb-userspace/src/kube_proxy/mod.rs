@@ -234,3 +234,16 @@ impl Observer {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn golden_state_file_survives_a_round_trip() {
+        let golden = include_str!("../../../tests/formats/service-proxy.json");
+        let parsed: Vec<Stored> = serde_json::from_str(golden).unwrap();
+        let expected: serde_json::Value = serde_json::from_str(golden).unwrap();
+        assert_eq!(serde_json::to_value(parsed).unwrap(), expected);
+    }
+}

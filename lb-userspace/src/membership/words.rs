@@ -221,6 +221,14 @@ mod tests {
         assert!(own.pairs().contains_key("tunnels"), "dfde454 reads it");
     }
 
+    #[test]
+    fn golden_gossip_keys_and_values_survive_a_round_trip() {
+        let golden = include_str!("../../../tests/formats/gossip.json");
+        let golden: BTreeMap<String, String> = serde_json::from_str(golden).unwrap();
+        let parsed = Words::read(golden.iter().map(|(key, value)| (&**key, &**value)));
+        assert_eq!(parsed.pairs(), golden);
+    }
+
     proptest! {
         #[test]
         fn what_was_written_is_read(
