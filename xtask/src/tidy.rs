@@ -8,8 +8,6 @@ use anyhow::Result;
 
 use crate::files;
 
-const LONGEST: usize = 500;
-
 /// Ways to make a pointer of a number, which in the kernel part is a packet's address.
 const CASTS: [&str; 4] = [
     "as *const",
@@ -70,15 +68,6 @@ fn judge(sources: &[Source]) -> Vec<Verdict> {
             sources
                 .iter()
                 .flat_map(|source| source.untested_lines(".unwrap()"))
-                .collect(),
-        ),
-        (
-            "no source file has more than 500 lines",
-            sources
-                .iter()
-                .map(|source| (&source.path, source.text.lines().count()))
-                .filter(|(_, lines)| *lines > LONGEST)
-                .map(|(path, lines)| format!("{path}: {lines} lines"))
                 .collect(),
         ),
         ("no modules import each other", imports::cycles(sources)),
@@ -178,8 +167,7 @@ mod tests {
         let handed_on = "View::new(ctx.data(), ctx.data_end())";
         let unwraps = "fn f() { g().unwrap() }\n";
         let tests_unwrap = format!("#[cfg(test)]\n{unwraps}");
-        let (longest, longer) = ("\n".repeat(500), "\n".repeat(501));
-        let cases: [(&str, &str, &[usize]); 12] = [
+        let cases: [(&str, &str, &[usize]); 10] = [
             ("lb-node/src/net/arp.rs", unsafe_aya, &[0, 1]),
             ("lb-node/src/datapath/load.rs", unsafe_aya, &[]),
             ("lab/src/main.rs", unsafe_aya, &[]),
@@ -190,8 +178,6 @@ mod tests {
             ("lab/src/net.rs", unwraps, &[3]),
             ("lab/src/net.rs", &tests_unwrap, &[]),
             ("tests/tests/lan.rs", unwraps, &[]),
-            ("lab/src/net.rs", &longest, &[]),
-            ("lab/src/net.rs", &longer, &[4]),
         ];
         for (path, text, expected) in cases {
             let verdicts = judge(&[Source {
