@@ -1,6 +1,6 @@
 //! Packet bytes. The only module that turns packet addresses into pointers, and that
 //! knows what the verifier and the compiler make of them: on a host another stands for it
-//! (`fuzz/src/packet.rs`).
+//! (`tests/fuzz/src/packet.rs`).
 
 /// The linear part of a frame: from the first byte of its link header to the end.
 ///

@@ -1,4 +1,4 @@
-# Made by `cargo xtask docs` out of lab/src/topology.rs: change it there.
+# Made by `cargo xtask docs` out of tests/lab/src/topology.rs: change it there.
 apiVersion: v1
 kind: Service
 metadata:

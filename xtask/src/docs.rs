@@ -25,7 +25,7 @@ vagrant/, and deploy/single/naru.yaml. `cargo xtask test lint unit` fails if the
 const INTRO: &str = "\
 # Verdicts
 
-<!-- Made by `cargo xtask docs` out of lb-common/src/verdict.rs: change it there. -->
+<!-- Made by `cargo xtask docs` out of crates/lb-common/src/verdict.rs: change it there. -->
 
 A verdict says what Naru did with a packet. Every packet that Naru's programs see gets one. Each
 verdict has a counter for each hook (`xdp`, `tc-ingress`, `tc-egress`):

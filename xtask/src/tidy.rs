@@ -35,10 +35,11 @@ pub(crate) fn check(root: &Path) -> Result<Vec<Verdict>> {
 
 fn judge(sources: &[Source]) -> Vec<Verdict> {
     let agent = |path: &str| {
-        let crates = ["lb-userspace/", "lb-source/", "lb-node/"];
-        crates.iter().any(|it| path.starts_with(it)) && !path.starts_with("lb-node/src/datapath/")
+        let crates = ["lb-userspace/", "crates/lb-source/", "crates/lb-node/"];
+        crates.iter().any(|it| path.starts_with(it))
+            && !path.starts_with("crates/lb-node/src/datapath/")
     };
-    let safe = |path: &str| agent(path) && path != "lb-source/src/lease.rs";
+    let safe = |path: &str| agent(path) && path != "crates/lb-source/src/lease.rs";
     let kernel = |path: &str| path.starts_with("lb-ebpf/") && path != "lb-ebpf/src/packet.rs";
     let find = |applies: &dyn Fn(&str) -> bool, breaks: &dyn Fn(&str) -> bool| {
         let chosen = sources.iter().filter(|source| applies(&source.path));
@@ -46,7 +47,7 @@ fn judge(sources: &[Source]) -> Vec<Verdict> {
     };
     vec![
         (
-            "only lb-node/src/datapath names aya in the agent",
+            "only crates/lb-node/src/datapath names aya in the agent",
             find(&agent, &|code| {
                 ["aya", "aya_log", "aya_obj"]
                     .iter()
@@ -54,7 +55,7 @@ fn judge(sources: &[Source]) -> Vec<Verdict> {
             }),
         ),
         (
-            "only lb-node/src/datapath and lb-source/src/lease.rs are unsafe in the agent",
+            "only crates/lb-node/src/datapath and crates/lb-source/src/lease.rs are unsafe in the agent",
             find(&safe, &|code| has_word(code, "unsafe")),
         ),
         (
@@ -111,7 +112,7 @@ impl Source {
 
     /// Lines of that with this code.
     fn untested_lines(&self, pattern: &str) -> Vec<String> {
-        let is_test = self.path.starts_with("tests/")
+        let is_test = self.path.starts_with("tests/src/")
             || self.path.contains("/tests/")
             || self.path.ends_with("/tests.rs");
         if is_test {
@@ -168,15 +169,15 @@ mod tests {
         let unwraps = "fn f() { g().unwrap() }\n";
         let tests_unwrap = format!("#[cfg(test)]\n{unwraps}");
         let cases: [(&str, &str, &[usize]); 10] = [
-            ("lb-node/src/net/arp.rs", unsafe_aya, &[0, 1]),
-            ("lb-node/src/datapath/load.rs", unsafe_aya, &[]),
-            ("lab/src/main.rs", unsafe_aya, &[]),
+            ("crates/lb-node/src/net/arp.rs", unsafe_aya, &[0, 1]),
+            ("crates/lb-node/src/datapath/load.rs", unsafe_aya, &[]),
+            ("tests/lab/src/main.rs", unsafe_aya, &[]),
             ("lb-userspace/src/main.rs", harmless, &[]),
             ("lb-ebpf/src/parse.rs", pointer, &[2]),
             ("lb-ebpf/src/packet.rs", pointer, &[]),
             ("lb-ebpf/src/xdp.rs", handed_on, &[]),
-            ("lab/src/net.rs", unwraps, &[3]),
-            ("lab/src/net.rs", &tests_unwrap, &[]),
+            ("tests/lab/src/net.rs", unwraps, &[3]),
+            ("tests/lab/src/net.rs", &tests_unwrap, &[]),
             ("tests/tests/lan.rs", unwraps, &[]),
         ];
         for (path, text, expected) in cases {

@@ -72,7 +72,7 @@ fn the_arguments_of_the_package_serve_by_the_interface_of_the_default_route() {
     lab.node(NODE)
         .ip("route add default via 192.168.56.1")
         .unwrap();
-    let file = include_str!("../../../naru/debian/naru.env");
+    let file = include_str!("../../../crates/naru/debian/naru.env");
     let mut lines = file.lines();
     let args = lines.find_map(|it| it.strip_prefix("NARU_ARGS=\"")?.strip_suffix('"'));
     let manifests = lab.dir().join("manifests");

@@ -20,15 +20,15 @@ packet      any frame through the kernel part's parser, rewriters and answers, o
 manifests   any text as Kubernetes YAML, through to what the maps would hold
 control     any bytes at the agent's control socket, and as its reply
 
-Each search begins with the inputs in fuzz/seeds and with those that earlier searches found worth
+Each search begins with the inputs in tests/fuzz/seeds and with those that earlier searches found worth
 keeping, in target/fuzz/corpus. `cargo run -p naru-fuzz --example seeds` writes the seeds of packets
-anew. An input that fails is kept in fuzz/artifacts and can be run again. The unit tests run the same
+anew. An input that fails is kept in tests/fuzz/artifacts and can be run again. The unit tests run the same
 targets on the seeds and on random changes of them.
 
 Examples:
   cargo xtask fuzz
   cargo xtask fuzz packet --seconds 3600
-  cargo xtask fuzz packet --input fuzz/artifacts/packet/crash-…";
+  cargo xtask fuzz packet --input tests/fuzz/artifacts/packet/crash-…";
 
 /// For how long the tier runs each target.
 const TIER_SECONDS: u32 = 20;
@@ -52,7 +52,7 @@ pub(crate) struct Args {
     input: Option<PathBuf>,
 }
 
-/// A fuzz target in `fuzz/fuzz_targets`.
+/// A fuzz target in `tests/fuzz/fuzz_targets`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Target {
     Packet,
@@ -102,7 +102,7 @@ fn build() -> Result<()> {
 fn cargo(verb: &str) -> Command {
     let mut cargo = host::cargo("fuzz");
     cargo
-        .args([verb, "--fuzz-dir", "fuzz", "--features", "libfuzzer"])
+        .args([verb, "--fuzz-dir", "tests/fuzz", "--features", "libfuzzer"])
         .args(["--sanitizer", "none", "--codegen-units", CODEGEN_UNITS])
         .env("RUSTC_BOOTSTRAP", "1")
         .env("CARGO_TARGET_DIR", directory());
@@ -119,16 +119,16 @@ impl Target {
     /// Where inputs that mean something are, from the workspace's root.
     fn seeds(self) -> &'static str {
         match self {
-            Self::Packet => "fuzz/seeds/packet",
+            Self::Packet => "tests/fuzz/seeds/packet",
             Self::Manifests => "lb-userspace/tests/golden",
-            Self::Control => "fuzz/seeds/control",
+            Self::Control => "tests/fuzz/seeds/control",
         }
     }
 
     fn run(self, seconds: u32) -> Count {
         let name = name(&self);
         println!("---- fuzz target {name}, {seconds} s");
-        let failures = host::root().join("fuzz/artifacts").join(&name);
+        let failures = host::root().join("tests/fuzz/artifacts").join(&name);
         let files = || files::list(&failures).unwrap_or_default();
         let before = files();
         let Err(error) = self.search(&name, seconds) else {
@@ -171,7 +171,7 @@ mod tests {
             known.push(format!("{}.rs", name(target)));
         }
         known.sort();
-        let there = files::list(&host::root().join("fuzz/fuzz_targets")).unwrap();
+        let there = files::list(&host::root().join("tests/fuzz/fuzz_targets")).unwrap();
         let there: Vec<_> = there.iter().map(|it| files::name(it)).collect();
         assert_eq!(there, known);
     }

@@ -128,7 +128,11 @@ impl Tier {
         if self == Self::Unit {
             words = ["--lib", "--bins"].map(String::from).into();
             // Those of all packages but `naru-tests`.
-            for package in files::list(host::root())? {
+            let mut packages = files::list(host::root())?;
+            for parent in ["crates", "tests"] {
+                packages.extend(files::list(&host::root().join(parent))?);
+            }
+            for package in packages {
                 let dir = package.join("tests");
                 if dir.is_dir()
                     && package.join("Cargo.toml").is_file()

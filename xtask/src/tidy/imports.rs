@@ -177,22 +177,25 @@ mod tests {
 
     #[test]
     fn modules_side_by_side_import_each_other_or_not() {
-        let a = ("lab/src/a.rs", "use crate::b::{self, B};");
-        assert_eq!(found(&[a, ("lab/src/b/mod.rs", "use std::fmt;")]), [""; 0]);
-        let by_use = ("lab/src/b/c.rs", "use super::super::{a::A};");
+        let a = ("tests/lab/src/a.rs", "use crate::b::{self, B};");
         assert_eq!(
-            found(&[a, ("lab/src/b/mod.rs", "mod c;"), by_use]),
-            ["lab/src/: a, b"]
+            found(&[a, ("tests/lab/src/b/mod.rs", "use std::fmt;")]),
+            [""; 0]
         );
-        let by_path = ("lab/src/b.rs", "fn f() { crate::a::g() }");
-        assert_eq!(found(&[a, by_path]), ["lab/src/: a, b"]);
+        let by_use = ("tests/lab/src/b/c.rs", "use super::super::{a::A};");
+        assert_eq!(
+            found(&[a, ("tests/lab/src/b/mod.rs", "mod c;"), by_use]),
+            ["tests/lab/src/: a, b"]
+        );
+        let by_path = ("tests/lab/src/b.rs", "fn f() { crate::a::g() }");
+        assert_eq!(found(&[a, by_path]), ["tests/lab/src/: a, b"]);
     }
 
     #[test]
     fn a_module_and_what_is_in_it_may_know_each_other() {
         let files = [
-            ("lab/src/a/mod.rs", "mod b; use b::B; use self::b::C;"),
-            ("lab/src/a/b.rs", "use super::A;"),
+            ("tests/lab/src/a/mod.rs", "mod b; use b::B; use self::b::C;"),
+            ("tests/lab/src/a/b.rs", "use super::A;"),
         ];
         assert_eq!(found(&files), [""; 0]);
     }

@@ -1,4 +1,4 @@
-# The tests in lb-source/src/gateway edit this file's text.
+# The tests in crates/lb-source/src/gateway edit this file's text.
 apiVersion: gateway.networking.k8s.io/v1
 kind: GatewayClass
 metadata: {name: naru}

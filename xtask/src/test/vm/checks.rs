@@ -54,7 +54,7 @@ fn service() -> Result<Outcome> {
         let reason = "no systemd-analyze here: the machines tell";
         return Ok(Outcome::Skipped(reason.into()));
     };
-    let unit = files::read(&host::root().join("naru/debian/naru.service"))?;
+    let unit = files::read(&host::root().join("crates/naru/debian/naru.service"))?;
     // The program that it names need not be installed here.
     let unit = unit.replace("/usr/bin/naru", "/bin/true");
     let here = host::target().join("xtask/unit/naru.service");

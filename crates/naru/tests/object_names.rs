@@ -1,0 +1,34 @@
+//! Compares the names in the compiled kernel program with the golden files in `tests/formats`.
+#![forbid(unsafe_code)]
+
+use std::collections::BTreeSet;
+
+use object::{Object, ObjectSection, ObjectSymbol, SymbolKind};
+
+/// Returns the global symbols of one kind whose section's name passes the filter.
+fn list_symbols(kind: SymbolKind, section_filter: fn(&str) -> bool) -> BTreeSet<&'static str> {
+    let elf = object::File::parse(lb_object::OBJECT).expect("the object is an ELF file");
+    let symbols = elf.symbols();
+    let symbols = symbols.filter(|symbol| symbol.is_global() && symbol.kind() == kind);
+    let names = symbols.filter_map(|symbol| {
+        let section = elf.section_by_index(symbol.section_index()?).ok()?;
+        section_filter(section.name().ok()?).then_some(symbol.name().ok()?)
+    });
+    names.collect()
+}
+
+#[test]
+fn entry_programs_match_the_golden_file() {
+    // The stage functions are in `.text`. Entry programs are in sections named after their hooks.
+    let programs = list_symbols(SymbolKind::Text, |section| !section.starts_with(".text"));
+    let golden = include_str!("../../../tests/formats/programs.txt");
+    assert_eq!(programs, golden.lines().collect());
+}
+
+#[test]
+fn object_defines_every_pinned_map() {
+    let maps = list_symbols(SymbolKind::Data, |section| section.ends_with("maps"));
+    for name in include_str!("../../../tests/formats/pinned-maps.txt").lines() {
+        assert!(maps.contains(name), "{name} is not among {maps:?}");
+    }
+}
