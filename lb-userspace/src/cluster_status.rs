@@ -19,6 +19,11 @@ use kube::{
     api::{Patch, PatchParams},
     runtime::{events::EventType, utils::Backoff, watcher::DefaultBackoff},
 };
+use lb_node::desired::{BalancerName, Learned};
+use lb_source::{
+    cluster::{Cluster, causes},
+    metallb::types::{ServiceBgpStatusSpec, ServiceL2Status, ServiceL2StatusSpec},
+};
 use serde_json::{Value, json};
 use tokio::{sync::watch, time::sleep};
 
@@ -26,14 +31,7 @@ use self::{
     events::Events,
     objects::{Objects, object},
 };
-use crate::{
-    answers::is_gone,
-    desired::{BalancerName, Learned},
-    source::{
-        cluster::{Cluster, causes},
-        metallb::types::{ServiceBgpStatusSpec, ServiceL2Status, ServiceL2StatusSpec},
-    },
-};
+use crate::answers::is_gone;
 
 /// Who writes, as objects and events name it.
 const WRITER: &str = "naru-agent";

@@ -1,11 +1,8 @@
 //! The agent of Naru: sources → desired → compile → map image → apply → kernel.
 //!
-//! Data flows in one direction; ARCHITECTURE.md draws it. Only [`datapath`] speaks
+//! Data flows in one direction; ARCHITECTURE.md draws it. Only [`lb_node::datapath`] speaks
 //! to BPF and may use `unsafe`.
 #![deny(unsafe_code)]
-
-pub use lb_node::{announce, compile, datapath, desired, dhcp, net, trip};
-pub use lb_source as source;
 
 pub mod agent;
 mod answers;

@@ -5,10 +5,10 @@
 
 use clap::{Command, CommandFactory};
 use lb_common::{Hook, Verdict};
+use lb_node::desired::Learned;
 use naru::{
     cli::Cli,
     control::{Reply, Request, server::Call},
-    desired::Learned,
     metrics::{self, AgentPage, ControllerPage},
 };
 use serde::{Serialize, de::DeserializeOwned};

@@ -13,12 +13,12 @@ use std::{
 };
 
 use lb_common::config::DEFAULT_SNAT_PORTS;
-use naru::{
+use lb_node::{
     compile::{compile, image::InUse, render::Dump},
     desired::{DeviceFacts, Snat, Surroundings},
-    ipam::{self, Authority, Ledger},
-    source::Source,
 };
+use lb_source::Source;
+use naru::ipam::{self, Authority, Ledger};
 
 fn nuc01() -> Surroundings {
     let uplink = DeviceFacts {

@@ -11,14 +11,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tokio::task::JoinHandle;
-
-use super::{cluster::Cluster, links::Links, wanted::Wanted};
-use crate::{
+use lb_node::{
     announce::{self, Announcer, Carries, Claims, Departure, Monitor},
     desired::Desired,
     net::{Link, Mac, Snapshot},
 };
+use tokio::task::JoinHandle;
+
+use super::{cluster::Cluster, links::Links, wanted::Wanted};
 
 /// How long a station that has answered is taken to be there.
 const AGAIN: Duration = Duration::from_secs(5);

@@ -2,10 +2,11 @@
 
 use std::{collections::BTreeMap, path::Path};
 
+use lb_node::desired::{Balancer, BalancerName, Desired, ServiceName};
+
 use super::{cluster::Cluster, memory::Memory, wanted::Wanted};
 use crate::{
     control::{Pools, Service},
-    desired::{Balancer, BalancerName, Desired, ServiceName},
     ipam::{self, Assignment, Authority, Lessee, Refusal},
 };
 

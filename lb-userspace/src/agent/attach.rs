@@ -5,16 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kube_core::{Selector, SelectorExt};
 use lb_common::Mode;
+use lb_node::{
+    datapath::AttachMode,
+    desired::{Desired, Node},
+    net::{NetError, Snapshot},
+};
 
 use super::{
     discovery::Evidence,
     interfaces,
     state::{State, announceable},
-};
-use crate::{
-    datapath::AttachMode,
-    desired::{Desired, Node},
-    net::{NetError, Snapshot},
 };
 
 impl State {

@@ -1,10 +1,11 @@
 //! Where XDP runs on an interface that it would not do on, whatever the driver can.
 
-use super::discovery::Role;
-use crate::{
+use lb_node::{
     datapath::{AttachMode, DatapathError},
     net::{Link, LinkKind},
 };
+
+use super::discovery::Role;
 
 /// Returns the mode for an interface, given that the operator has `asked` for one. `native` applies to
 /// network cards, and to an uplink that stands for cards.
@@ -42,8 +43,9 @@ pub(super) fn of(asked: AttachMode, link: &Link, role: Role) -> Result<AttachMod
 
 #[cfg(test)]
 mod tests {
+    use lb_node::net::Mac;
+
     use super::*;
-    use crate::net::Mac;
 
     fn link(kind: LinkKind) -> Link {
         Link {

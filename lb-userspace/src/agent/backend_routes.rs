@@ -4,8 +4,7 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use lb_common::Mode;
-
-use crate::{
+use lb_node::{
     desired::{Condition, Desired, Endpoint, Family, Service, ServiceName, Shared, TrafficPolicy},
     net::{NetError, Network, Route, Routes, is_local_endpoint},
 };

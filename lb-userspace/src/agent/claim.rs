@@ -7,6 +7,10 @@ use std::{
     time::Duration,
 };
 
+use lb_node::{
+    announce::{self, Claims},
+    desired::{BalancerName, Node, TrafficPolicy},
+};
 use tokio::time::{Instant, timeout_at};
 
 use super::{
@@ -18,9 +22,7 @@ use super::{
     trips::PeerResults,
 };
 use crate::{
-    announce::{self, Claims},
     cluster_status::Status,
-    desired::{BalancerName, Node, TrafficPolicy},
     election::{self, EXCLUDED, Subject},
     ipam::{Authority, Told},
     membership::{self, Feature, Features, Words},

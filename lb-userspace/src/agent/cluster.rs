@@ -7,15 +7,18 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{Options, memory::Memory, wanted::Wanted};
-use crate::{
+use lb_node::{
     datapath::Lease,
     desired::{Condition, Desired, Endpoint},
+    net::Mac,
+};
+use lb_source::Source;
+
+use super::{Options, memory::Memory, wanted::Wanted};
+use crate::{
     election::Standing,
     ipam::{Authority, Heard, Ledger, Told},
     membership::{self, Feature, Features, LEASE, Member, Membership, View, Words},
-    net::Mac,
-    source::Source,
 };
 
 /// How long a node waits for others that its source knows before it gives addresses out

@@ -9,12 +9,12 @@ use std::{
 };
 
 use ipnet::IpNet;
+use lb_node::net::{Link, Snapshot};
 
 use super::{
     backend_routes::BackendRoutes,
     interfaces::{self, Interfaces},
 };
-use crate::net::{Link, Snapshot};
 
 /// Why Naru is attached to an interface. A later role includes the earlier ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

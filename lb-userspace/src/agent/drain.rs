@@ -8,9 +8,8 @@ use std::{
     str::FromStr,
 };
 
+use lb_node::desired::{Desired, Endpoint, ServiceName};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
-
-use crate::desired::{Desired, Endpoint, ServiceName};
 
 /// How a backend is named.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -224,10 +223,10 @@ impl<'de> Deserialize<'de> for Target {
 
 #[cfg(test)]
 mod tests {
+    use lb_node::desired::Condition;
     use proptest::prelude::*;
 
     use super::*;
-    use crate::desired::Condition;
 
     fn target(text: &str) -> Target {
         text.parse().expect("any text")

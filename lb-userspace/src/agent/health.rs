@@ -2,11 +2,10 @@
 
 use std::{collections::BTreeMap, path::Path, time::Instant};
 
+use lb_node::desired::Desired;
+
 use super::memory::{Memory, Remembered};
-use crate::{
-    desired::Desired,
-    health::{Checker, Ledger, Observation},
-};
+use crate::health::{Checker, Ledger, Observation};
 
 /// The checks, and what they have found.
 pub(super) struct Health {

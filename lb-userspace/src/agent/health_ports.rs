@@ -6,12 +6,10 @@
 
 use std::{io, net::SocketAddr};
 
+use lb_node::datapath::{Datapath, Steering};
 use tokio::net::TcpListener;
 
-use crate::{
-    datapath::{Datapath, Steering},
-    kube_proxy::{Handle, Mode},
-};
+use crate::kube_proxy::{Handle, Mode};
 
 #[derive(Clone)]
 pub(super) struct HealthPorts(Option<Steering>);

@@ -5,6 +5,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr, path::PathBuf, process::Stdio, time::Duration};
 
+use lb_node::desired::{Service, ServiceName, Shared};
 use nix::{
     sys::signal::{Signal, killpg},
     unistd::{AccessFlags, Pid, access},
@@ -15,8 +16,6 @@ use tokio::{
     task::{JoinHandle, JoinSet},
     time::timeout,
 };
-
-use crate::desired::{Service, ServiceName, Shared};
 
 /// Programs that run at a time.
 const AT_ONCE: usize = 8;

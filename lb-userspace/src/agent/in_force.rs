@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::{
+use lb_node::{
     compile::{self, CompileError, Fit, image::MapImage},
     datapath::{Datapath, DatapathError, heap},
     desired::{Desired, ServiceName, Surroundings},

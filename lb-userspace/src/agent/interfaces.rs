@@ -3,8 +3,7 @@
 use std::{fmt, str::FromStr};
 
 use glob::Pattern;
-
-use crate::net::{Link, Snapshot};
+use lb_node::net::{Link, Snapshot};
 
 /// The value of `--interface` that adds the discovered interfaces to the named ones.
 const AUTO: &str = "auto";
@@ -84,8 +83,9 @@ impl fmt::Display for Interfaces {
 
 #[cfg(test)]
 mod tests {
+    use lb_node::net::Mac;
+
     use super::*;
-    use crate::net::Mac;
 
     fn link(name: &str) -> Link {
         Link {

@@ -7,14 +7,14 @@ use std::{
     time::{Duration, Instant, UNIX_EPOCH},
 };
 
+use lb_node::{
+    desired::Desired,
+    dhcp::{Client, DhcpError, Grant, PATIENCE, mac_of},
+};
 use tokio::task::JoinSet;
 
 use super::{cluster::Cluster, links::Links};
-use crate::{
-    desired::Desired,
-    dhcp::{Client, DhcpError, Grant, PATIENCE, mac_of},
-    ipam::{DhcpLease, Lessee},
-};
+use crate::ipam::{DhcpLease, Lessee};
 
 /// Exchanges at a time: each has a socket.
 const AT_ONCE: usize = 16;

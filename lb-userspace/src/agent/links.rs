@@ -6,16 +6,16 @@ use std::{
 };
 
 use ipnet::IpNet;
+use lb_node::{
+    datapath::{Attachment, Datapath, DatapathError},
+    desired::{Family, Snat, Surroundings},
+    net::{Link, LinkKind, Snapshot},
+};
 
 use super::{
     Options, attach_mode,
     discovery::{Discovery, Evidence, Role},
     interfaces::Interfaces,
-};
-use crate::{
-    datapath::{Attachment, Datapath, DatapathError},
-    desired::{Family, Snat, Surroundings},
-    net::{Link, LinkKind, Snapshot},
 };
 
 /// As of the last look at the network.

@@ -12,12 +12,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use lb_node::desired::ServiceName;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Map, Value};
 
 use super::drain::Target;
 use crate::{
-    desired::ServiceName,
     ipam::{DhcpLease, Ledger},
     membership::Features,
 };
@@ -128,12 +128,11 @@ impl Memory {
 
 #[cfg(test)]
 mod tests {
+    use lb_node::desired::BalancerName;
+    use lb_source::manifest;
+
     use super::*;
-    use crate::{
-        desired::BalancerName,
-        ipam::{self, Authority},
-        source::manifest,
-    };
+    use crate::ipam::{self, Authority};
 
     #[test]
     fn what_was_saved_is_loaded_and_what_is_broken_is_named() {

@@ -46,6 +46,12 @@ use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use anyhow::Context;
 use ipnet::IpNet;
+use lb_node::{
+    announce::Announcer,
+    datapath::{self, AttachMode, Datapath, Sweeper, Swept, Unrecorded},
+    net::{Network, SnatChoice},
+};
+use lb_source::{News, Outcome, Source};
 use sd_notify::NotifyState;
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -56,14 +62,10 @@ use tokio::{
 pub use self::{cluster::Gossip, interfaces::Interfaces, memory::DEFAULT_STATE_DIR};
 use self::{memory::Memory, state::State};
 use crate::{
-    announce::Announcer,
     control::server::{MAX_CLIENTS, RunDir},
-    datapath::{self, AttachMode, Datapath, Sweeper, Swept, Unrecorded},
     health::Checker,
     membership::Membership,
     metrics::{self, AgentPage},
-    net::{Network, SnatChoice},
-    source::{News, Outcome, Source},
     status_page::StatusPage,
 };
 

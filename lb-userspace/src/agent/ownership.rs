@@ -10,14 +10,15 @@ use std::{
     time::{Duration, Instant},
 };
 
+use lb_node::{
+    announce::{Carries, Claims},
+    desired::{Desired, Labels, Node, TrafficPolicy},
+};
+
 use super::{
     Options, cluster::Cluster, links::Links, peers::Peers, proofs::Proofs, unannounced::Unannounced,
 };
-use crate::{
-    announce::{Carries, Claims},
-    desired::{Desired, Labels, Node, TrafficPolicy},
-    election::{self, Field, Standing, Subject},
-};
+use crate::election::{self, Field, Standing, Subject};
 
 /// How long another node that announces an address usually takes to let go of it, at most.
 const YIELD: Duration = Duration::from_secs(1);

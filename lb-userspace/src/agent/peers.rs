@@ -7,17 +7,17 @@ use std::{
 };
 
 use lb_common::Mode;
+use lb_node::{
+    datapath::Datapath,
+    desired::{Desired, Endpoint, Service, Surroundings},
+    net::{Known, NetError, Network, RouteKind},
+};
 
 use super::{
     cluster::Cluster,
     survey::{Kept, Survey},
 };
-use crate::{
-    datapath::Datapath,
-    desired::{Desired, Endpoint, Service, Surroundings},
-    membership::Feature,
-    net::{Known, NetError, Network, RouteKind},
-};
+use crate::membership::Feature;
 
 /// Who has not answered ARP or neighbour discovery for so long does not: as many questions as
 /// the kernel asks before it gives up.

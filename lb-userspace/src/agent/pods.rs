@@ -5,8 +5,9 @@ use std::{
     time::{Duration, Instant},
 };
 
+use lb_node::{datapath::Datapath, net::Network};
+
 use super::links::Links;
-use crate::{datapath::Datapath, net::Network};
 
 /// Who attaches a program beside Naru's tells nobody, so that is looked for.
 const OFTEN: Duration = Duration::from_secs(10);

@@ -3,17 +3,19 @@
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::Context;
+use lb_node::{
+    datapath::{self, DatapathError},
+    net::{Link, Network, Snapshot},
+};
+use lb_source::{Outcome, Rejected};
 use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
 use tokio::net::TcpListener;
 
 use super::{Options, interfaces};
 use crate::{
-    datapath::{self, DatapathError},
     http,
     membership::{self, Key},
     metrics,
-    net::{Link, Network, Snapshot},
-    source::{Outcome, Rejected},
 };
 
 /// What the checks have opened and read.

@@ -11,15 +11,15 @@ use std::{
 };
 
 use hyper::{Response, StatusCode};
+use lb_node::{
+    compile,
+    desired::{Condition, Desired, ServiceName, Surroundings},
+};
 use serde_json::json;
 use tokio::{sync::watch, task::AbortHandle};
 
 use super::health_ports::HealthPorts;
-use crate::{
-    compile,
-    desired::{Condition, Desired, ServiceName, Surroundings},
-    http,
-};
+use crate::http;
 
 /// How many endpoints there are, for whoever shares the load by it.
 const WEIGHT: &str = "x-load-balancing-endpoint-weight";

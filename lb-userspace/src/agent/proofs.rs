@@ -6,12 +6,12 @@ use std::{
 };
 
 use lb_common::{Verdict, verdict::Fate};
-
-use super::{in_force::InForce, links::Links};
-use crate::{
+use lb_node::{
     datapath::{Datapath, Probe},
     desired::{Desired, Family, Frontend, Service},
 };
+
+use super::{in_force::InForce, links::Links};
 
 /// Checks in a row that fail before an address is given up: what one slot's backend lacks
 /// for a moment is no reason.

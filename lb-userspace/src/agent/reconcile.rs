@@ -6,15 +6,15 @@ use std::{
 };
 
 use lb_common::AddressUse;
-
-use super::{drain, leases, links, prefixes, preflight::refused, state::State, stranded};
-use crate::{
+use lb_node::{
     datapath::heap,
     desired::{Desired, Learned, Service, Surroundings},
-    health::{self, Observation},
     net::{Snapshot, is_local_endpoint},
-    source::{News, Outcome, Source},
 };
+use lb_source::{News, Outcome, Source};
+
+use super::{drain, leases, links, prefixes, preflight::refused, state::State, stranded};
+use crate::health::{self, Observation};
 
 /// What stays where a source is refused before any was valid.
 const INHERITED: &str = "what an earlier agent left";
@@ -309,7 +309,7 @@ impl State {
             .attach(&self.options, &mut self.datapath, snapshot)
     }
 
-    async fn keep_peers(&mut self) -> Result<bool, crate::net::NetError> {
+    async fn keep_peers(&mut self) -> Result<bool, lb_node::net::NetError> {
         let (cluster, survey) = (&mut self.cluster, &mut self.survey);
         self.peers.keep(cluster, survey, &self.network).await
     }

@@ -4,19 +4,19 @@ use std::{collections::BTreeMap, net::SocketAddr};
 
 use anyhow::Context;
 use lb_common::{ABI_VERSION, Addr, BackendId, Port, Protocol, Verdict, trip};
+use lb_node::{
+    announce::AnnounceState,
+    datapath::{DatapathError, Probe},
+    desired::{Condition, Endpoint, ServiceName},
+};
 
 use super::{
     drain::{self, Target},
     state::State,
 };
-use crate::{
-    announce::AnnounceState,
-    control::{
-        Announced, Backend, Drained, Explanation, Flow, Flows, Health, Question, Reply, Request,
-        Service, Status, VerdictCount,
-    },
-    datapath::{DatapathError, Probe},
-    desired::{Condition, Endpoint, ServiceName},
+use crate::control::{
+    Announced, Backend, Drained, Explanation, Flow, Flows, Health, Question, Reply, Request,
+    Service, Status, VerdictCount,
 };
 
 impl State {
@@ -373,7 +373,7 @@ impl State {
     fn explanation(
         &self,
         interface: &str,
-        explanation: crate::datapath::Explanation,
+        explanation: lb_node::datapath::Explanation,
     ) -> Explanation {
         let name = explanation.service.map(|index| {
             self.in_force

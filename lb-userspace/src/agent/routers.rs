@@ -7,11 +7,9 @@ use std::{
 
 use ipnet::IpNet;
 use kube_core::{Selector, SelectorExt};
+use lb_node::desired::{Desired, Labels, RouteAttributes, ServiceName};
 
-use crate::{
-    bgp::{Orders, SessionStatus, Speaker},
-    desired::{Desired, Labels, RouteAttributes, ServiceName},
-};
+use crate::bgp::{Orders, SessionStatus, Speaker};
 
 /// Seconds that a session may take to begin.
 const OUTAGE: u64 = 5;

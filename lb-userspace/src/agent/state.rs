@@ -4,6 +4,13 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use lb_common::AddressUse;
+use lb_node::{
+    announce::Announcer,
+    datapath::{Datapath, Lease},
+    desired::Prefixes,
+    net::Network,
+};
+use lb_source::Source;
 
 use super::{
     Options, acd::Acd, addresses::Addresses, cluster::Cluster, health::Health,
@@ -11,15 +18,7 @@ use super::{
     links::Links, memory::Memory, ownership::Ownership, peers::Peers, pods::Pods, probes::Probes,
     routers::Routers, survey::Survey, trips::Trips, wanted::Wanted, warnings::Warnings,
 };
-use crate::{
-    announce::Announcer,
-    cluster_status::StatusWriter,
-    datapath::{Datapath, Lease},
-    desired::Prefixes,
-    health::Checker,
-    net::Network,
-    source::Source,
-};
+use crate::{cluster_status::StatusWriter, health::Checker};
 
 /// The agent's state, in the order of the pipeline.
 pub(super) struct State {

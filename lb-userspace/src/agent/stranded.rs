@@ -1,6 +1,6 @@
 //! Clients on the node whose UDP backend is gone, or has come back.
 
-use crate::{datapath::Datapath, net};
+use lb_node::{datapath::Datapath, net};
 
 /// Destroys UDP sockets that are connected to a backend that is gone, or to nobody where there is one
 /// again. Whether that can be done is no condition of anything else.

@@ -9,8 +9,9 @@ use std::{
     sync::Arc,
 };
 
+use lb_node::net::{NetError, Network, Routes, Snapshot};
+
 use super::backend_routes::BackendRoutes;
-use crate::net::{NetError, Network, Routes, Snapshot};
 
 /// The peers whose link addresses the kernel is to know.
 #[derive(Clone, Debug, PartialEq, Eq)]

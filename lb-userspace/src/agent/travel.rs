@@ -3,14 +3,14 @@
 use std::{net::IpAddr, sync::Arc};
 
 use lb_common::{Mode, Protocol};
-
-use super::state::State;
-use crate::{
+use lb_node::{
     datapath::Records,
     desired::Family,
     net::Mac,
     trip::{self, Outcome, Trip},
 };
+
+use super::state::State;
 
 impl State {
     /// Begins a round of trips if it is time for one.

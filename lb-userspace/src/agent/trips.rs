@@ -8,15 +8,15 @@ use std::{
 };
 
 use lb_common::trip::LAST_PORT;
+use lb_node::{
+    net::LinkKind,
+    trip::{Outcome, Seen},
+};
 use tokio::task::JoinHandle;
 
 use super::{
     interfaces::{self, Interfaces},
     links::Links,
-};
-use crate::{
-    net::LinkKind,
-    trip::{Outcome, Seen},
 };
 
 /// Between rounds of trips.

@@ -2,11 +2,10 @@
 
 use std::net::IpAddr;
 
+use lb_node::desired::{Service, ServiceName};
+
 use super::state::State;
-use crate::{
-    control::{Trouble, TroubleKind},
-    desired::{Service, ServiceName},
-};
+use crate::control::{Trouble, TroubleKind};
 
 /// So many backends of a service are named at most, with what is wrong.
 const NAMED: usize = 3;

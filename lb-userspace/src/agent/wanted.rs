@@ -2,15 +2,12 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
+use lb_node::desired::{Census, Desired, Node};
+use lb_source::{Loaded, Source};
 use prometheus_client::metrics::histogram::Histogram;
 use tokio::time::Instant;
 
-use crate::{
-    control::SourceStatus,
-    desired::{Census, Desired, Node},
-    metrics,
-    source::{Loaded, Source},
-};
+use crate::{control::SourceStatus, metrics};
 
 /// The source, as far as it was heard.
 pub(super) struct Wanted {

@@ -9,15 +9,15 @@ use std::{
 };
 
 use lb_common::{Backend, Mode};
+use lb_node::{
+    compile::image::MapImage,
+    desired::{Desired, Family},
+    net::{Link, Snapshot, is_local_endpoint},
+};
 
 use super::{
     Options, backend_routes::BackendRoutes, cluster::Cluster, in_force::InForce, interfaces,
     links::Links,
-};
-use crate::{
-    compile::image::MapImage,
-    desired::{Desired, Family},
-    net::{Link, Snapshot, is_local_endpoint},
 };
 
 /// So often it is looked at most for what other endpoints may bring to warn of: that goes over all

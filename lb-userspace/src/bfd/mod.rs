@@ -16,6 +16,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use lb_node::desired::Detection;
 use nix::{
     cmsg_space,
     poll::{PollFd, PollFlags, PollTimeout, poll},
@@ -29,7 +30,6 @@ use socket2::{Domain, Socket, Type};
 use tokio::sync::watch;
 
 use self::session::{LEN, Packet, Session};
-use crate::desired::Detection;
 
 /// Where packets come over one hop, and over several.
 const PORTS: [u16; 2] = [3784, 4784];

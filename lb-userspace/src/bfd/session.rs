@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::desired::Detection;
+use lb_node::desired::Detection;
 
 /// Bytes of a packet without authentication.
 pub(super) const LEN: usize = 24;

@@ -8,6 +8,7 @@ use std::{
 
 use anyhow::{Context, bail, ensure};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use lb_node::desired::{RouteAttributes, RouteCommunity, Router};
 use netgauze_bgp_pkt::{
     BgpMessage,
     capabilities::{
@@ -29,8 +30,6 @@ use netgauze_bgp_pkt::{
 use netgauze_iana::address_family::{AddressFamily, AddressType};
 use netgauze_parse_utils::{WritablePdu, reader::SliceReader, traits::ParseFromWithOneInput};
 use tokio::io::{AsyncRead, AsyncReadExt};
-
-use crate::desired::{RouteAttributes, RouteCommunity, Router};
 
 /// What stands for a number of 32 bits where there is room for 16 (RFC 6793).
 const TRANS: u16 = 23_456;

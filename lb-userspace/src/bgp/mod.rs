@@ -18,14 +18,12 @@ use std::{
 };
 
 use ipnet::IpNet;
+use lb_node::desired::{RouteAttributes, Router};
 use serde::{Deserialize, Serialize};
 use tokio::{sync::watch, task::JoinHandle, time::timeout};
 
 pub use self::count::MessageCounts;
-use crate::{
-    bfd::{self, DetectionStatus, Detector},
-    desired::{RouteAttributes, Router},
-};
+use crate::bfd::{self, DetectionStatus, Detector};
 
 /// How long sessions may take to end.
 const FAREWELL: Duration = Duration::from_secs(1);

@@ -10,6 +10,7 @@ use std::{
 use anyhow::{Context, bail, ensure};
 use futures_util::{Stream, StreamExt, stream};
 use ipnet::IpNet;
+use lb_node::desired::{Asn, Router};
 use netgauze_bgp_pkt::{
     BgpMessage,
     notification::{BgpNotificationMessage, CeaseError, OpenMessageError},
@@ -29,10 +30,7 @@ use super::{
     neighbour,
     signature::sign,
 };
-use crate::{
-    bfd::{Detector, Hops, Peer, Watch},
-    desired::{Asn, Router},
-};
+use crate::bfd::{Detector, Hops, Peer, Watch};
 
 /// How long a router may take to answer before a session has begun.
 const PATIENCE: Duration = Duration::from_secs(10);

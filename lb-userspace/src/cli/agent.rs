@@ -12,20 +12,22 @@ use std::{
 use anyhow::Context;
 use ipnet::IpNet;
 use lb_common::{Algorithm, config};
+use lb_node::{
+    datapath::{
+        self, AttachMode, DEFAULT_DRAIN_WINDOW, DatapathError, GoneFlows, LocalPath, TcMode,
+    },
+    net::SnatChoice,
+};
+use lb_source::{
+    Source,
+    cluster::Cluster,
+    flags::{Backend, Flags, Vip},
+};
 
 use super::{dirs::Dirs, in_cluster};
 use crate::{
     agent::{Gossip, Interfaces, Options},
-    datapath::{
-        self, AttachMode, DEFAULT_DRAIN_WINDOW, DatapathError, GoneFlows, LocalPath, TcMode,
-    },
     membership,
-    net::SnatChoice,
-    source::{
-        Source,
-        cluster::Cluster,
-        flags::{Backend, Flags, Vip},
-    },
 };
 
 const EXAMPLES: &str = "\

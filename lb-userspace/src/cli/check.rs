@@ -2,12 +2,13 @@
 
 use std::{collections::BTreeMap, fmt};
 
-use crate::{
+use lb_node::{
     compile::{self, CompileError, image},
     desired::{BalancerName, Desired, Surroundings},
-    ipam::{self, Assignment, Authority, Ledger},
-    source::{Outcome, Source},
 };
+use lb_source::{Outcome, Source};
+
+use crate::ipam::{self, Assignment, Authority, Ledger};
 
 /// The answer of a check, for people.
 #[derive(Clone, Debug)]

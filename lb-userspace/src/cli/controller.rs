@@ -3,11 +3,11 @@
 use std::{net::SocketAddr, path::PathBuf, process::ExitCode};
 
 use anyhow::Context;
+use lb_source::cluster::Cluster;
 
 use crate::{
     controller::{self, Options},
     install::crds,
-    source::cluster::Cluster,
 };
 
 const EXAMPLES: &str = "\

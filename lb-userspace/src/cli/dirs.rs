@@ -2,7 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::{agent::DEFAULT_STATE_DIR, control::DEFAULT_RUN_DIR, datapath::DEFAULT_PIN_DIR};
+use lb_node::datapath::DEFAULT_PIN_DIR;
+
+use crate::{agent::DEFAULT_STATE_DIR, control::DEFAULT_RUN_DIR};
 
 /// Where the agent keeps what.
 #[derive(Debug, clap::Args)]

@@ -6,12 +6,13 @@ use std::{
     path::Path,
 };
 
+use lb_node::datapath;
+use lb_source::Source;
+
 use crate::{
     agent::{self, Options},
-    datapath,
     install::{ObjectName, gossip_key, removal::Removal},
     kube_proxy::{self, HEALTHZ_PORT, Mode},
-    source::Source,
 };
 
 #[derive(Clone, Debug, clap::Args)]

@@ -26,14 +26,12 @@ use std::{
 use clap::{Parser, Subcommand, ValueEnum};
 use clap_complete::{ArgValueCompleter, Shell};
 use lb_common::Protocol;
+use lb_node::datapath;
+use lb_source::{Source, flags::Vip, metallb::crd};
 use tracing_subscriber::EnvFilter;
 
 pub use self::complete::complete;
-use crate::{
-    control::{self, Question, Reply, Request, client::ClientError},
-    datapath,
-    source::{Source, flags::Vip, metallb::crd},
-};
+use crate::control::{self, Question, Reply, Request, client::ClientError};
 
 /// What the client of a cluster says of each attempt is told once, by whoever asked.
 const DEFAULT_LOG: &str = "info,kube_client=off,kube_runtime::watcher=error";

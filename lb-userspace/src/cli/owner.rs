@@ -2,13 +2,14 @@
 
 use std::{collections::BTreeMap, net::IpAddr, path::PathBuf, process::ExitCode};
 
+use lb_node::desired::Desired;
+use lb_source::Source;
+
 use super::{Output, ask, show};
 use crate::{
     control::{Owner, Reply, Request},
-    desired::Desired,
     election::{self, Field, Standing, Subject},
     ipam::{self, Authority, Ledger},
-    source::Source,
 };
 
 const EXAMPLES: &str = "\

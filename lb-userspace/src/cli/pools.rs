@@ -7,12 +7,12 @@ use std::{
 };
 
 use anyhow::Context;
+use lb_source::{Source, metallb::convert as metallb, text};
 
 use super::{Format, show};
 use crate::{
     control::{Pools, Reply},
     ipam::{self, Authority, Ledger},
-    source::{Source, metallb::convert as metallb, text},
 };
 
 /// Converts a file, or standard input for `-`.

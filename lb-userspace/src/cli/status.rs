@@ -2,13 +2,12 @@
 
 use std::{process::ExitCode, time::Duration};
 
+use lb_node::datapath;
+
 use super::{Output, dirs::Dirs, show};
-use crate::{
-    control::{
-        Reply, Request,
-        client::{self, ClientError},
-    },
-    datapath,
+use crate::control::{
+    Reply, Request,
+    client::{self, ClientError},
 };
 
 /// How long the agent may take to answer. A hung agent is reported within two seconds.

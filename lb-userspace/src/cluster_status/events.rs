@@ -6,15 +6,13 @@ use kube::{
     api::ListParams,
     runtime::events::{Event, EventType, Recorder, Reporter},
 };
+use lb_node::desired::BalancerName;
+use lb_source::{
+    gateway::{self, types::Gateway},
+    metallb::bgp::BgpPeer,
+};
 
 use super::WRITER;
-use crate::{
-    desired::BalancerName,
-    source::{
-        gateway::{self, types::Gateway},
-        metallb::bgp::BgpPeer,
-    },
-};
 
 /// The longest note that an event takes, in characters of one octet or a few.
 const MOST_SAID: usize = 500;

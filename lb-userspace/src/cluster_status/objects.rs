@@ -12,15 +12,13 @@ use kube::{
     runtime::events::EventType,
 };
 use lb_common::hash;
+use lb_node::desired::BalancerName;
+use lb_source::metallb::types::{Resource, ServiceBgpStatusSpec, ServiceL2StatusSpec, Spec};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::{Announced, NAMESPACE, NODE, SERVICE, WRITER, events::Events};
-use crate::{
-    answers::{is_gone, is_refused},
-    desired::BalancerName,
-    source::metallb::types::{Resource, ServiceBgpStatusSpec, ServiceL2StatusSpec, Spec},
-};
+use crate::answers::{is_gone, is_refused};
 
 /// A kind of them.
 pub(super) trait Announcement: Spec + Clone + Debug + Default + DeserializeOwned {
@@ -158,7 +156,7 @@ impl<S: Announcement> Objects<S> {
     ) -> kube::Result<()> {
         let node = &events.node;
         // These kinds can name only Services.
-        if crate::source::gateway::named(name).is_none() {
+        if lb_source::gateway::named(name).is_none() {
             self.record(name, by, node).await?;
         }
         if self.known.contains(name) {

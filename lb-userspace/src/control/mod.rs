@@ -15,13 +15,15 @@ use std::{
 };
 
 use lb_common::Protocol;
+use lb_node::{
+    datapath::Attachment,
+    desired::{self, BalancerName, ServiceName},
+};
 use serde::{Deserialize, Serialize};
 
 pub use self::owner::{MemberStatus, Members, Owner, Place};
 use crate::{
     bgp::SessionStatus,
-    datapath::Attachment,
-    desired::{self, BalancerName, ServiceName},
     ipam::{self, Assignment, PoolUse},
 };
 

@@ -15,14 +15,12 @@ use std::{
 };
 
 use k8s_openapi::api::core::v1::Service;
+use lb_node::desired::BalancerName;
+use lb_source::{kubernetes, metallb::types::IpAddressPool};
 use serde_json::Value;
 
 use super::plan::{Write, name_of};
-use crate::{
-    desired::BalancerName,
-    ipam::{Entry, Ledger},
-    source::{kubernetes, metallb::types::IpAddressPool},
-};
+use crate::ipam::{Entry, Ledger};
 
 /// The pause after the second revert. It doubles with each further one.
 const FIRST_PAUSE: Duration = Duration::from_secs(60);

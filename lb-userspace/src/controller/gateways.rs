@@ -6,16 +6,16 @@ use kube::{
     Api, Client,
     api::{DynamicObject, Patch, PatchParams},
 };
+use lb_node::desired::BalancerName;
+use lb_source::{
+    cluster::causes,
+    gateway::{Assigned, Plan, StatusPatch},
+};
 
 use super::write::AT_ONCE;
 use crate::{
     answers::{is_conflict, is_gone},
-    desired::BalancerName,
     ipam::Assignment,
-    source::{
-        cluster::causes,
-        gateway::{Assigned, Plan, StatusPatch},
-    },
 };
 
 /// Updates each status that is out of date. Returns the failures.

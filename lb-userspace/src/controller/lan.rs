@@ -3,13 +3,13 @@
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 use kube::{Api, Client, api::ListParams};
+use lb_node::desired::Learned;
+use lb_source::{cluster::causes, metallb::types::ServiceL2Status};
 use tokio::time::{Instant, timeout};
 
 use crate::{
     answers::{is_gone, is_refused},
     cluster_status::{self, UNUSABLE},
-    desired::Learned,
-    source::{cluster::causes, metallb::types::ServiceL2Status},
 };
 
 /// How often agents' findings are asked for, and how long an answer may take: pods come and go far more

@@ -13,13 +13,14 @@ use k8s_openapi::{
     jiff::Timestamp,
 };
 use kube::{Api, Client, api::PostParams};
+use lb_source::cluster::causes;
 use tokio::{
     sync::watch,
     task::JoinHandle,
     time::{Instant, sleep, sleep_until, timeout},
 };
 
-use crate::{answers::is_conflict, source::cluster::causes};
+use crate::answers::is_conflict;
 
 /// A holder that was silent for so long holds it no more.
 const DURATION: Duration = Duration::from_secs(15);

@@ -23,6 +23,11 @@ use std::{
 
 use anyhow::Context;
 use kube::runtime::{utils::Backoff, watcher::DefaultBackoff};
+use lb_node::desired::BalancerName;
+use lb_source::{
+    Note, Outcome,
+    cluster::{Cluster, Scene},
+};
 use tokio::{
     signal::unix::{SignalKind, signal},
     sync::{mpsc, watch},
@@ -38,13 +43,8 @@ use self::{
     write::Writer,
 };
 use crate::{
-    desired::BalancerName,
     ipam::{self, Authority, Ledger, Refusal},
     metrics::{self, ControllerPage},
-    source::{
-        Note, Outcome,
-        cluster::{Cluster, Scene},
-    },
 };
 
 /// The name of the Lease.

@@ -14,21 +14,19 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::ObjectMeta,
 };
 use kube::Resource;
-use serde_json::{Value, json};
-
-use crate::{
-    desired::{BalancerName, Family},
-    ipam::{self, Assignment, PoolUse, Refusal},
-    source::{
-        Note,
-        cluster::Scene,
-        kubernetes::{self, Sourced},
-        metallb::{
-            FROM_POOL,
-            types::{IpAddressPool, IpAddressPoolStatus},
-        },
+use lb_node::desired::{BalancerName, Family};
+use lb_source::{
+    Note,
+    cluster::Scene,
+    kubernetes::{self, Sourced},
+    metallb::{
+        FROM_POOL,
+        types::{IpAddressPool, IpAddressPoolStatus},
     },
 };
+use serde_json::{Value, json};
+
+use crate::ipam::{self, Assignment, PoolUse, Refusal};
 
 /// How kube-proxy, and whoever does its work, treats an address: as one of the node's own, which
 /// pods reach without leaving it.

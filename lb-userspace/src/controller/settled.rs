@@ -1,6 +1,8 @@
 //! What need not be worked out again.
 
-use crate::{ipam::Assignment, source::cluster::Scene};
+use lb_source::cluster::Scene;
+
+use crate::ipam::Assignment;
 
 /// Who has which address, and of what that was worked out.
 pub(super) struct Settled {
@@ -34,17 +36,15 @@ impl Settled {
 mod tests {
     use std::{net::SocketAddr, sync::Arc};
 
+    use lb_node::desired::{Condition, Endpoint};
+    use lb_source::{
+        Note, Origin,
+        kubernetes::{self, Known, Objects, Sourced, Terms},
+    };
     use serde_json::json;
 
     use super::*;
-    use crate::{
-        desired::{Condition, Endpoint},
-        ipam::{self, Authority, Ledger},
-        source::{
-            Note, Origin,
-            kubernetes::{self, Known, Objects, Sourced, Terms},
-        },
-    };
+    use crate::ipam::{self, Authority, Ledger};
 
     fn scene() -> Scene {
         fn sourced<T: serde::de::DeserializeOwned>(

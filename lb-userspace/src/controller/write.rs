@@ -7,13 +7,11 @@ use kube::{
     api::{Patch, PatchParams},
     runtime::events::{self, EventType, Recorder, Reporter},
 };
+use lb_source::{cluster::causes, metallb::types::IpAddressPool};
 use serde::de::DeserializeOwned;
 
 use super::plan::{Event, Write};
-use crate::{
-    answers::{is_conflict, is_gone, is_refused},
-    source::{cluster::causes, metallb::types::IpAddressPool},
-};
+use crate::answers::{is_conflict, is_gone, is_refused};
 
 /// Bytes of what an event may say; the API server refuses a longer one.
 const MOST_SAID: usize = 1024;

@@ -13,10 +13,10 @@ use std::{
     net::IpAddr,
 };
 
+use lb_node::desired::{Node, TrafficPolicy};
 use sha2::{Digest, Sha256};
 
 pub use self::subject::{Advertised, Subject, subjects};
-use crate::desired::{Node, TrafficPolicy};
 
 /// The label by which a node asks to be left out.
 pub const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";

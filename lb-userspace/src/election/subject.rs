@@ -7,8 +7,7 @@ use std::{
 };
 
 use kube_core::{Selector, SelectorExt};
-
-use crate::desired::{
+use lb_node::desired::{
     Advertisement, Balancer, Condition, Desired, Endpoint, Labels, Service, ServiceName,
     TrafficPolicy, with_prefix,
 };

@@ -1,10 +1,10 @@
-use proptest::prelude::*;
-
-use super::*;
-use crate::desired::{
+use lb_node::desired::{
     AddressRange, Advertisement, Balancer, BalancerName, Condition, Desired, Endpoint, Frontend,
     Labels, Pool, Service, ServiceName,
 };
+use proptest::prelude::*;
+
+use super::*;
 
 const VIP: &str = "192.168.56.11";
 

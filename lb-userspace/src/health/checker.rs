@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use lb_node::desired::{Desired, HealthCheck};
 use tokio::{
     sync::{Semaphore, mpsc},
     task::AbortHandle,
@@ -15,7 +16,6 @@ use tokio::{
 };
 
 use super::{Key, probe::probe};
-use crate::desired::{Desired, HealthCheck};
 
 /// Checks under way at a time; further ones wait, and their time-out with them.
 const AT_A_TIME: usize = 256;
@@ -157,8 +157,9 @@ fn delay(key: &Key, most: Duration) -> Duration {
 
 #[cfg(test)]
 mod tests {
+    use lb_node::desired::{Condition, Endpoint, Service, ServiceName};
+
     use super::*;
-    use crate::desired::{Condition, Endpoint, Service, ServiceName};
 
     fn desired(ports: &[u16], interval: u64) -> Desired {
         let endpoint = Endpoint {

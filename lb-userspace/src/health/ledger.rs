@@ -2,8 +2,9 @@
 
 use std::{collections::BTreeMap, time::Instant};
 
+use lb_node::desired::{Desired, HealthCheck};
+
 use super::Key;
-use crate::desired::{Desired, HealthCheck};
 
 /// The state of every endpoint that is checked.
 #[derive(Clone, Debug, Default)]

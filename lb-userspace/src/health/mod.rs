@@ -15,11 +15,12 @@ mod probe;
 
 use std::net::SocketAddr;
 
+use lb_node::desired::{Condition, Desired, HealthCheck, ServiceName};
+
 pub use self::{
     checker::{Checker, Observation},
     ledger::{Ledger, Vitals},
 };
-use crate::desired::{Condition, Desired, HealthCheck, ServiceName};
 
 /// An endpoint of a service.
 pub type Key = (ServiceName, SocketAddr);

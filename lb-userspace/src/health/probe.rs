@@ -4,9 +4,8 @@ use std::{net::SocketAddr, time::Duration};
 
 use hyper::{Request, StatusCode, client::conn::http1, header};
 use hyper_util::rt::TokioIo;
+use lb_node::desired::{HealthCheck, HealthProbe};
 use tokio::{net::TcpStream, time::timeout};
-
-use crate::desired::{HealthCheck, HealthProbe};
 
 const USER_AGENT: &str = concat!("naru/", env!("CARGO_PKG_VERSION"));
 

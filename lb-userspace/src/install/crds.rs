@@ -10,12 +10,11 @@ use kube::{
     Api, ResourceExt,
     api::{Patch, PatchParams},
 };
-use tokio::time::sleep;
-
-use crate::source::{
+use lb_source::{
     cluster::{Cluster, causes},
     metallb::crd,
 };
+use tokio::time::sleep;
 
 const RETRY: Duration = Duration::from_secs(2);
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";

@@ -15,10 +15,10 @@ use anyhow::{Context, anyhow};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use k8s_openapi::{ByteString, api::core::v1::Secret};
 use kube::{Api, api::PostParams};
+use lb_source::cluster::{Cluster, causes};
 use tokio::time::{Instant, sleep};
 
 use super::ObjectName;
-use crate::source::cluster::{Cluster, causes};
 
 /// The field of the Secret.
 const FIELD: &str = "key";

@@ -14,6 +14,8 @@ use kube::{
     Api, Resource,
     api::{ListParams, WatchEvent, WatchParams},
 };
+use lb_node::datapath;
+use lb_source::cluster::{Cluster, causes};
 use serde::de::DeserializeOwned;
 use tokio::{
     sync::watch,
@@ -21,10 +23,6 @@ use tokio::{
 };
 
 use super::{ObjectName, gossip_key};
-use crate::{
-    datapath,
-    source::cluster::{Cluster, causes},
-};
 
 /// Lifetime of a watch, in seconds.
 const WATCH_SECONDS: u32 = 280;

@@ -6,11 +6,11 @@ use std::{
 };
 
 use kube_core::SelectorExt;
-
-use super::{Refusal, dhcp, holdings::Holdings};
-use crate::desired::{
+use lb_node::desired::{
     AddressRange, Balancer, BalancerName, Desired, Family, Pool, ServiceAllocation,
 };
+
+use super::{Refusal, dhcp, holdings::Holdings};
 
 /// What was found: addresses and the pool that they are of.
 pub(super) type Choice = (BTreeSet<IpAddr>, String);

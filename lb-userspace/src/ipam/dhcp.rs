@@ -2,8 +2,9 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
+use lb_node::desired::{Balancer, BalancerName, Desired, Pool};
+
 use super::Refusal;
-use crate::desired::{Balancer, BalancerName, Desired, Pool};
 
 /// A DHCP client that balancers need.
 #[derive(Clone, Debug, PartialEq, Eq)]

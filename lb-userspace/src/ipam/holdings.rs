@@ -5,8 +5,9 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
+use lb_node::desired::{AddressRange, Balancer, BalancerName, Desired, Frontend, ServiceName};
+
 use super::Refusal;
-use crate::desired::{AddressRange, Balancer, BalancerName, Desired, Frontend, ServiceName};
 
 /// The addresses that are taken while an assignment is made.
 pub(super) struct Holdings<'a> {

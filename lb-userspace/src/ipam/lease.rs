@@ -2,9 +2,8 @@
 
 use std::net::Ipv4Addr;
 
+use lb_node::dhcp::Grant;
 use serde::{Deserialize, Serialize};
-
-use crate::dhcp::Grant;
 
 /// The last word on a client's lease. Of two, the greater one counts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -6,10 +6,10 @@ use std::{
     net::IpAddr,
 };
 
+use lb_node::desired::BalancerName;
 use serde::{Deserialize, Serialize};
 
 use super::choose::Choice;
-use crate::desired::BalancerName;
 
 /// So many allocations that were given up are remembered; of more, the latest.
 pub const REMEMBERED: usize = 512;

@@ -23,6 +23,8 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
+use lb_node::desired::{BalancerName, Desired, Family, Frontend, ServiceName};
+
 pub use self::{
     dhcp::Lessee,
     lease::DhcpLease,
@@ -31,7 +33,6 @@ pub use self::{
     told::{Heard, NoEntry, Told},
     usage::{Count, PoolUse, usage},
 };
-use crate::desired::{BalancerName, Desired, Family, Frontend, ServiceName};
 
 /// Who gives addresses out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -9,8 +9,9 @@ use std::{
     net::{IpAddr, Ipv6Addr},
 };
 
+use lb_node::desired::{AddressRange, Balancer, Desired, Pool, is_suffix, prefix_of, with_prefix};
+
 use super::{Refusal, holdings::Holdings};
-use crate::desired::{AddressRange, Balancer, Desired, Pool, is_suffix, prefix_of, with_prefix};
 
 /// What is wanted, with suffixes in the place of addresses of such pools.
 pub(super) fn take_off(desired: &Desired) -> Cow<'_, Desired> {

@@ -6,13 +6,13 @@ use std::{
 };
 
 use lb_common::Protocol;
-use proptest::prelude::*;
-
-use super::{Assignment, Authority, Ledger, assign, holdings::apart};
-use crate::desired::{
+use lb_node::desired::{
     AddressRange, Balancer, BalancerName, Condition, Desired, Endpoint, Family, Labels, Pool,
     Service, ServiceName, TrafficPolicy,
 };
+use proptest::prelude::*;
+
+use super::{Assignment, Authority, Ledger, assign, holdings::apart};
 
 const V4: Family = Family::V4;
 const V6: Family = Family::V6;

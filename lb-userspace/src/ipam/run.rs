@@ -5,6 +5,8 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
+use lb_node::desired::{Balancer, BalancerName, Desired, Frontend, Service, ServiceName};
+
 use super::{
     Assignment, Authority, Change, Displaced, Entry, Ledger, Refusal,
     choose::{self, Chooser},
@@ -12,7 +14,6 @@ use super::{
     holdings::{Holdings, terms},
     prefix,
 };
-use crate::desired::{Balancer, BalancerName, Desired, Frontend, Service, ServiceName};
 
 /// See [`assign`](super::assign()).
 pub(super) fn run(wanted: &Desired, ledger: &Ledger, authority: Authority<'_>) -> Assignment {

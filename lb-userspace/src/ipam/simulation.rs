@@ -7,13 +7,13 @@ use std::{
     net::IpAddr,
 };
 
+use lb_node::desired::{BalancerName, Desired};
 use proptest::{prelude::*, test_runner::RngSeed};
 
 use super::{
     Authority, Heard, Ledger, Told, assign,
     properties::{desired, disjoint},
 };
-use crate::desired::{BalancerName, Desired};
 
 const NODES: [&str; 3] = ["a", "b", "c"];
 /// Rounds in which all hear each other until nobody has anything new to say, at most.

@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use lb_node::desired::BalancerName;
+
 use super::{Entry, Ledger};
-use crate::desired::BalancerName;
 
 /// What one member tells: every entry that it knows, as JSON by the balancer's name. So what was
 /// given up reaches every node, too, and all come to hold the same ledger.

@@ -5,13 +5,13 @@ use std::{
     net::IpAddr,
 };
 
-use serde::{Deserialize, Serialize};
-
-use super::{Assignment, choose::is_buggy, holdings::Holdings};
-use crate::{
+use lb_node::{
     desired::{AddressRange, BalancerName, Family, Pool},
     dhcp::mac_of,
 };
+use serde::{Deserialize, Serialize};
+
+use super::{Assignment, choose::is_buggy, holdings::Holdings};
 
 /// Addresses by family.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -10,10 +10,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lb_node::tcp_table;
+use lb_node::{datapath::ConnectPrograms, tcp_table};
 
 use super::role::{Proxy, Sighting};
-use crate::datapath::ConnectPrograms;
 
 /// kube-proxy's port for `/healthz`.
 pub(crate) const HEALTHZ_PORT: u16 = 10256;

@@ -17,6 +17,7 @@ use std::{
 use k8s_openapi::api::core::v1::Pod;
 use kube::{Api, ResourceExt, api::ListParams};
 use lb_node::state_file;
+use lb_source::cluster::{Cluster, causes};
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::watch,
@@ -29,7 +30,6 @@ use self::{
     detect::Detector,
     role::{Observation, Proxy, Role},
 };
-use crate::source::cluster::{Cluster, causes};
 
 /// Name of the file in the state directory.
 const FILE: &str = "service-proxy.json";

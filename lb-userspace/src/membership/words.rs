@@ -7,14 +7,13 @@ use std::{
 };
 
 use chitchat::NodeState;
+use lb_node::{desired::Prefixes, net::Mac};
 use serde_json::json;
 
 use super::features::{Feature, Features};
 use crate::{
-    desired::Prefixes,
     election::Standing,
     ipam::{DhcpLease, Told},
-    net::Mac,
 };
 
 const READY: &str = "ready";

@@ -13,16 +13,14 @@ use std::{
 };
 
 use lb_common::{Verdict, verdict::Fate};
+use lb_source::flags::Vip;
 
 use self::rates::rate;
 pub(crate) use self::{
     rates::Rates,
     sample::{STRANGE, Sample, Timed},
 };
-use crate::{
-    control::{Service, VerdictCount},
-    source::flags::Vip,
-};
+use crate::control::{Service, VerdictCount};
 
 /// What there is to see.
 pub(crate) struct Picture {

@@ -6,6 +6,7 @@ use std::{
 };
 
 use form_urlencoded::Serializer;
+use lb_source::flags::Vip;
 use maud::{Markup, html};
 
 use super::{
@@ -15,7 +16,6 @@ use super::{
 use crate::{
     control::{Backend, Service},
     picture::{Picture, Rates, addresses, words::counted},
-    source::flags::Vip,
 };
 
 /// Services on a page.

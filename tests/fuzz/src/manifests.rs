@@ -3,16 +3,16 @@
 use std::collections::BTreeMap;
 
 use lb_common::config::DEFAULT_SNAT_PORTS;
-use naru::{
+use lb_node::{
     compile::{
         compile,
         image::{InUse, MapImage},
         render::Dump,
     },
     desired::{Desired, DeviceFacts, Snat, Surroundings},
-    ipam::{self, Authority, Ledger},
-    source::manifest,
 };
+use lb_source::manifest;
+use naru::ipam::{self, Authority, Ledger};
 
 /// Parses, assigns addresses and compiles. Bytes that are no text are left alone.
 pub fn check(bytes: &[u8]) {

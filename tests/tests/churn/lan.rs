@@ -9,7 +9,7 @@ use std::{
 };
 
 use lb_common::{Algorithm, Hook, Mode, Protocol, maglev};
-use naru::desired::{self, Condition, Desired, Endpoint, Service, ServiceName};
+use lb_node::desired::{self, Condition, Desired, Endpoint, Service, ServiceName};
 use nix::{
     net::if_::if_nametoindex,
     sched::{CloneFlags, unshare},

@@ -8,7 +8,7 @@ use std::{
 };
 
 use lb_common::{Hook, config::DEFAULT_SNAT_PORTS};
-use naru::{
+use lb_node::{
     compile::{compile, image::MapImage},
     datapath::{self, Datapath, Options, TestFrame},
     desired::{Desired, DeviceFacts, Snat, Surroundings},

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use naru::net::{Changes, Network, RouteKind, Routes, is_local_endpoint};
+use lb_node::net::{Changes, Network, RouteKind, Routes, is_local_endpoint};
 use naru_tests::{Netns, cable};
 use tokio::time::timeout;
 

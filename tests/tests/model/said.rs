@@ -7,7 +7,7 @@ use lb_common::{
     Backend, BackendId, Frontend, Primary, Slot, SlotTable,
     config::{MAX_SLOTS, MAX_TABLES},
 };
-use naru::compile::image::MapImage;
+use lb_node::compile::image::MapImage;
 
 use crate::{
     common::program::Pins,

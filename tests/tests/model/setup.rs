@@ -6,7 +6,7 @@ use std::{
 };
 
 use lb_common::{Mode, Protocol, maglev};
-use naru::desired::{self, Condition, Endpoint, Frontend};
+use lb_node::desired::{self, Condition, Endpoint, Frontend};
 
 use crate::{
     node,

@@ -9,7 +9,7 @@ use std::{
 };
 
 use lb_common::{Affinity, Client, Hook, Stats, Tuple as Key, Verdict, config::MAX_VISITORS};
-use naru::{
+use lb_node::{
     compile::{compile, image::MapImage},
     datapath::{Datapath, Options, Records},
     desired::{Desired, ServiceName, Surroundings},

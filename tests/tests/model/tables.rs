@@ -9,8 +9,8 @@ use std::{
 
 use aya::maps::{HashMap, MapData};
 use lb_common::{FlowState, Port, Tuple as Key};
+use lb_node::datapath::Record;
 use memmap2::{MmapOptions, MmapRaw};
-use naru::datapath::Record;
 
 use crate::{
     common::program::Pins,

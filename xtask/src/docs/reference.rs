@@ -6,11 +6,11 @@
 use std::{collections::BTreeMap, env, fs};
 
 use clap::{Arg, Command, CommandFactory};
+use lb_source::kubernetes::ANNOTATIONS;
 use naru::{
     cli::Cli,
     control::{Reply, Request, server::Call},
     metrics::{self, AgentPage, ControllerPage},
-    source::kubernetes::ANNOTATIONS,
 };
 use serde_json::{from_value, json};
 use tokio::sync::mpsc;

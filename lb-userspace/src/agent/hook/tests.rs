@@ -2,10 +2,10 @@
 
 use std::{fs, os::unix::fs::PermissionsExt, path::Path};
 
+use lb_node::desired::{Condition, Endpoint, Frontend};
 use tokio::time::{Instant, sleep};
 
 use super::*;
-use crate::desired::{Condition, Endpoint, Frontend};
 
 fn service(conditions: &[Condition]) -> Service {
     let endpoints = conditions.iter().zip(1..).map(|(&condition, n)| {

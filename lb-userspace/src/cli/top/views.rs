@@ -7,13 +7,13 @@ use std::{
 
 use clap::ValueEnum;
 use lb_common::verdict::Fate;
+use lb_source::flags::Vip;
 
 use super::sheet::{Cell, Column, Mood, Row, Sheet};
 use crate::{
     cli::{elected, show},
     control::{Backend, Owner, Service},
     picture::{Held, Picture, Rates, addresses, key, verdict},
-    source::flags::Vip,
 };
 
 /// What is looked at.

@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
+use lb_source::{
+    Origin,
+    kubernetes::{Known, Objects, Sourced, Terms},
+};
 use serde_json::{Value, json};
 
 use super::*;
 use crate::{
     controller::plan,
     ipam::{self, Authority},
-    source::{
-        Origin,
-        kubernetes::{Known, Objects, Sourced, Terms},
-    },
 };
 
 /// The controller's loop against an API server with one Service.

@@ -1,17 +1,15 @@
 //! What is written, and what is not.
 
 use k8s_openapi::api::core::v1::{ObjectReference, Service};
+use lb_node::desired::Desired;
+use lb_source::{
+    Loaded, Origin,
+    kubernetes::{self, Known, Objects, Sourced, Terms},
+};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::{
-    desired::Desired,
-    ipam::{Authority, Ledger, assign},
-    source::{
-        Loaded, Origin,
-        kubernetes::{self, Known, Objects, Sourced, Terms},
-    },
-};
+use crate::ipam::{Authority, Ledger, assign};
 
 fn sourced<T: serde::de::DeserializeOwned>(value: Value) -> Arc<Sourced<T>> {
     Arc::new(Sourced {

@@ -5,11 +5,10 @@ mod choice;
 mod rules;
 mod stays;
 
+use lb_node::desired::{BalancerName, Desired};
+use lb_source::manifest;
+
 use super::{Assignment, Authority, Ledger, assign};
-use crate::{
-    desired::{BalancerName, Desired},
-    source::manifest,
-};
 
 /// Manifests in one text, a line an object.
 #[derive(Clone, Default)]

@@ -2,11 +2,10 @@
 
 use std::net::IpAddr;
 
+use lb_node::desired::BalancerName;
+
 use super::{World, asking, has, name, sharing, tutorial};
-use crate::{
-    desired::BalancerName,
-    ipam::{Authority, Ledger, Refusal, usage},
-};
+use crate::ipam::{Authority, Ledger, Refusal, usage};
 
 #[test]
 fn a_requested_address_is_honoured_before_others_choose_or_refused_with_the_reason() {
@@ -231,7 +230,7 @@ fn external_and_cluster_ips_and_nodes_addresses_are_not_given_away_and_do_not_di
         !after
             .desired
             .services
-            .contains_key(&crate::desired::ServiceName("default/other:80".into()))
+            .contains_key(&lb_node::desired::ServiceName("default/other:80".into()))
     );
 }
 

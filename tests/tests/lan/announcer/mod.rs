@@ -12,7 +12,7 @@ use std::{
 };
 
 use lb_common::config::DEFAULT_SEED;
-use naru::{
+use lb_node::{
     announce::{self, AnnounceState, AnnounceStatus, Announcer, ClaimCounts, Claims, SkipReason},
     compile::compile,
     datapath::{self, AttachMode, Attachment, Datapath, Lease},

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use naru::announce::Claims;
+use lb_node::announce::Claims;
 use naru_tests::wire::NdpTap;
 use tokio::time::sleep;
 

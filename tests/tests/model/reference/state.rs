@@ -7,7 +7,7 @@ use std::{
 };
 
 use lb_common::{Mode, Stats};
-use naru::compile::image::MapImage;
+use lb_node::compile::image::MapImage;
 
 use super::{
     direct::Primary,
