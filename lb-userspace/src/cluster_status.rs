@@ -19,7 +19,7 @@ use kube::{
     api::{Patch, PatchParams},
     runtime::{events::EventType, utils::Backoff, watcher::DefaultBackoff},
 };
-use lb_node::desired::{BalancerName, Learned};
+use lb_model::{BalancerName, Learned};
 use lb_source::{
     cluster::{Cluster, causes},
     metallb::types::{ServiceBgpStatusSpec, ServiceL2Status, ServiceL2StatusSpec},

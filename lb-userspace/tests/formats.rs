@@ -5,7 +5,7 @@
 
 use clap::{Command, CommandFactory};
 use lb_common::{Hook, Verdict};
-use lb_node::desired::Learned;
+use lb_model::Learned;
 use naru::{
     cli::Cli,
     control::{Reply, Request, server::Call},

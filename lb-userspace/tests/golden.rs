@@ -13,10 +13,8 @@ use std::{
 };
 
 use lb_common::config::DEFAULT_SNAT_PORTS;
-use lb_node::{
-    compile::{compile, image::InUse, render::Dump},
-    desired::{DeviceFacts, Snat, Surroundings},
-};
+use lb_model::{DeviceFacts, Snat, Surroundings};
+use lb_node::compile::{compile, image::InUse, render::Dump};
 use lb_source::Source;
 use naru::ipam::{self, Authority, Ledger};
 

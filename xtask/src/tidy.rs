@@ -35,7 +35,12 @@ pub(crate) fn check(root: &Path) -> Result<Vec<Verdict>> {
 
 fn judge(sources: &[Source]) -> Vec<Verdict> {
     let agent = |path: &str| {
-        let crates = ["lb-userspace/", "crates/lb-source/", "crates/lb-node/"];
+        let crates = [
+            "lb-userspace/",
+            "crates/lb-model/",
+            "crates/lb-source/",
+            "crates/lb-node/",
+        ];
         crates.iter().any(|it| path.starts_with(it))
             && !path.starts_with("crates/lb-node/src/datapath/")
     };

@@ -10,13 +10,12 @@ use std::{
 use anyhow::{Context, Result};
 use aya::programs::ProgramFd;
 use lb_common::{Algorithm, Family, Hook, Mode, Protocol, maglev};
+use lb_model::{
+    Condition, Desired, DeviceFacts, Endpoint, Frontend, Service, ServiceName, Snat, Surroundings,
+};
 use lb_node::{
     compile::compile,
     datapath::{self, AttachMode, Datapath, Options},
-    desired::{
-        Condition, Desired, DeviceFacts, Endpoint, Frontend, Service, ServiceName, Snat,
-        Surroundings,
-    },
 };
 
 use super::{

@@ -7,9 +7,6 @@
 pub mod announce;
 pub mod compile;
 pub mod datapath;
-pub mod desired;
 pub mod dhcp;
 pub mod net;
-pub mod state_file;
-pub mod tcp_table;
 pub mod trip;

@@ -37,6 +37,9 @@ use std::{
     sync::Arc,
 };
 
+use lb_model::{
+    Desired, HealthCheck, Node, Password, RouteAdvertisement, RouteAttributes, Router, Service,
+};
 use serde::{
     Deserialize, Deserializer,
     de::{self, MapAccess, Visitor, value::MapAccessDeserializer},
@@ -49,9 +52,6 @@ use super::{
     plain,
     rules::{self, Objection},
     text, yaml,
-};
-use lb_node::desired::{
-    Desired, HealthCheck, Node, Password, RouteAdvertisement, RouteAttributes, Router, Service,
 };
 
 #[derive(Deserialize)]
@@ -379,7 +379,7 @@ fn entry(
 #[cfg(test)]
 mod tests {
     use lb_common::Algorithm;
-    use lb_node::desired::Condition;
+    use lb_model::Condition;
 
     use super::*;
 

@@ -3,9 +3,9 @@
 use std::{collections::BTreeMap, net::SocketAddr, str::FromStr};
 
 use lb_common::Algorithm;
+use lb_model::{Frontend, Service};
 
 use super::{Findings, Origin, Outcome, plain, rules};
-use lb_node::desired::{Frontend, Service};
 
 /// What the flags ask for: every `--vip` with all backends behind it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -92,7 +92,7 @@ impl Flags {
 
 #[cfg(test)]
 mod tests {
-    use lb_node::desired::Condition;
+    use lb_model::Condition;
 
     use super::*;
 

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use lb_common::Protocol;
+use lb_model::{HealthCheck, HealthProbe};
 
 use super::rules::{self, Objection};
-use lb_node::desired::{HealthCheck, HealthProbe};
 
 const EXAMPLE: &str = "write it as http:/healthz interval=2s timeout=1s rise=2 fall=3 port=8080";
 

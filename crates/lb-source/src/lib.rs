@@ -21,19 +21,21 @@ mod plain;
 mod reader;
 mod rules;
 mod stamp;
+pub mod state_file;
+pub mod tcp_table;
 pub mod text;
 pub mod watch;
 mod yaml;
 
 use std::{fmt, path::PathBuf, sync::Arc, time::Duration};
 
+use lb_model::Desired;
 use tokio::{
     sync::{Notify, mpsc},
     time::Instant,
 };
 
 use self::rules::Objection;
-use lb_node::desired::Desired;
 
 /// How long a burst may go on before its source is read all the same.
 const PATIENCE: Duration = Duration::from_millis(20);

@@ -6,9 +6,9 @@ use std::{
 };
 
 use lb_common::Protocol;
+use lb_model::{Condition, Desired, Endpoint, Frontend, Node, Service, ServiceName};
 
 use super::{Findings, Origin, Outcome, rules};
-use lb_node::desired::{Condition, Desired, Endpoint, Frontend, Node, Service, ServiceName};
 
 /// One service as its author wrote it, the addresses already read.
 #[derive(Clone, Debug)]

@@ -2,13 +2,14 @@
 
 use std::{fs, path::PathBuf, time::Instant};
 
+use lb_model::ServiceName;
+
 use super::{
     Loaded, Outcome, config,
     lease::is_written,
     manifest::{Directory, IDLE, Touched, UNFINISHED},
     stamp::Stamp,
 };
-use lb_node::desired::ServiceName;
 
 /// Reads files, and remembers of them what need not be read again.
 #[derive(Debug)]

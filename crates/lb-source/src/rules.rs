@@ -7,8 +7,7 @@ use std::{
 
 use ipnet::IpNet;
 use lb_common::{Algorithm, Mode, Protocol, maglev};
-
-use lb_node::desired::Frontend;
+use lb_model::Frontend;
 
 /// The most that one endpoint may weigh.
 pub(crate) const MAX_WEIGHT: u32 = 1_000;

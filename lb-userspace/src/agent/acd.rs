@@ -11,9 +11,9 @@ use std::{
     time::{Duration, Instant},
 };
 
+use lb_model::Desired;
 use lb_node::{
     announce::{self, Announcer, Carries, Claims, Departure, Monitor},
-    desired::Desired,
     net::{Link, Mac, Snapshot},
 };
 use tokio::task::JoinHandle;

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, path::Path};
 
-use lb_node::desired::{Balancer, BalancerName, Desired, ServiceName};
+use lb_model::{Balancer, BalancerName, Desired, ServiceName};
 
 use super::{cluster::Cluster, memory::Memory, wanted::Wanted};
 use crate::{

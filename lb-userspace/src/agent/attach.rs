@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kube_core::{Selector, SelectorExt};
 use lb_common::Mode;
+use lb_model::{Desired, Node};
 use lb_node::{
     datapath::AttachMode,
-    desired::{Desired, Node},
     net::{NetError, Snapshot},
 };
 

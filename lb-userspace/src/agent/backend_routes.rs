@@ -4,10 +4,8 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use lb_common::Mode;
-use lb_node::{
-    desired::{Condition, Desired, Endpoint, Family, Service, ServiceName, Shared, TrafficPolicy},
-    net::{NetError, Network, Route, Routes, is_local_endpoint},
-};
+use lb_model::{Condition, Desired, Endpoint, Family, Service, ServiceName, Shared, TrafficPolicy};
+use lb_node::net::{NetError, Network, Route, Routes, is_local_endpoint};
 
 /// Addresses of removed endpoints stay until the next full lookup. One is forced after this many changes,
 /// so that they cannot pile up on a node whose network never changes.

@@ -7,10 +7,8 @@ use std::{
     time::Duration,
 };
 
-use lb_node::{
-    announce::{self, Claims},
-    desired::{BalancerName, Node, TrafficPolicy},
-};
+use lb_model::{BalancerName, Node, TrafficPolicy};
+use lb_node::announce::{self, Claims};
 use tokio::time::{Instant, timeout_at};
 
 use super::{

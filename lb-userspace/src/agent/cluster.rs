@@ -7,11 +7,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lb_node::{
-    datapath::Lease,
-    desired::{Condition, Desired, Endpoint},
-    net::Mac,
-};
+use lb_model::{Condition, Desired, Endpoint};
+use lb_node::{datapath::Lease, net::Mac};
 use lb_source::Source;
 
 use super::{Options, memory::Memory, wanted::Wanted};

@@ -8,7 +8,7 @@ use std::{
     str::FromStr,
 };
 
-use lb_node::desired::{Desired, Endpoint, ServiceName};
+use lb_model::{Desired, Endpoint, ServiceName};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 
 /// How a backend is named.
@@ -223,7 +223,7 @@ impl<'de> Deserialize<'de> for Target {
 
 #[cfg(test)]
 mod tests {
-    use lb_node::desired::Condition;
+    use lb_model::Condition;
     use proptest::prelude::*;
 
     use super::*;

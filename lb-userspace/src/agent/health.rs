@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, path::Path, time::Instant};
 
-use lb_node::desired::Desired;
+use lb_model::Desired;
 
 use super::memory::{Memory, Remembered};
 use crate::health::{Checker, Ledger, Observation};

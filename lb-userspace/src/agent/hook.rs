@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr, path::PathBuf, process::Stdio, time::Duration};
 
-use lb_node::desired::{Service, ServiceName, Shared};
+use lb_model::{Service, ServiceName, Shared};
 use nix::{
     sys::signal::{Signal, killpg},
     unistd::{AccessFlags, Pid, access},

@@ -5,10 +5,10 @@ use std::{
     time::{Duration, Instant},
 };
 
+use lb_model::{Desired, ServiceName, Surroundings};
 use lb_node::{
     compile::{self, CompileError, Fit, image::MapImage},
     datapath::{Datapath, DatapathError, heap},
-    desired::{Desired, ServiceName, Surroundings},
 };
 
 /// After so long what had no room is tried again: what was given up has rested by then.

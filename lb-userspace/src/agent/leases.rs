@@ -7,10 +7,8 @@ use std::{
     time::{Duration, Instant, UNIX_EPOCH},
 };
 
-use lb_node::{
-    desired::Desired,
-    dhcp::{Client, DhcpError, Grant, PATIENCE, mac_of},
-};
+use lb_model::Desired;
+use lb_node::dhcp::{Client, DhcpError, Grant, PATIENCE, mac_of};
 use tokio::task::JoinSet;
 
 use super::{cluster::Cluster, links::Links};

@@ -6,9 +6,9 @@ use std::{
 };
 
 use ipnet::IpNet;
+use lb_model::{Family, Snat, Surroundings};
 use lb_node::{
     datapath::{Attachment, Datapath, DatapathError},
-    desired::{Family, Snat, Surroundings},
     net::{Link, LinkKind, Snapshot},
 };
 

@@ -12,7 +12,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use lb_node::desired::ServiceName;
+use lb_model::ServiceName;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Map, Value};
 
@@ -128,7 +128,7 @@ impl Memory {
 
 #[cfg(test)]
 mod tests {
-    use lb_node::desired::BalancerName;
+    use lb_model::BalancerName;
     use lb_source::manifest;
 
     use super::*;

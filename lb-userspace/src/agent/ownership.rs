@@ -10,10 +10,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lb_node::{
-    announce::{Carries, Claims},
-    desired::{Desired, Labels, Node, TrafficPolicy},
-};
+use lb_model::{Desired, Labels, Node, TrafficPolicy};
+use lb_node::announce::{Carries, Claims};
 
 use super::{
     Options, cluster::Cluster, links::Links, peers::Peers, proofs::Proofs, unannounced::Unannounced,

@@ -7,9 +7,9 @@ use std::{
 };
 
 use lb_common::Mode;
+use lb_model::{Desired, Endpoint, Service, Surroundings};
 use lb_node::{
     datapath::Datapath,
-    desired::{Desired, Endpoint, Service, Surroundings},
     net::{Known, NetError, Network, RouteKind},
 };
 

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, net::Ipv6Addr};
 
-use lb_node::desired::{Desired, Prefixes};
+use lb_model::{Desired, Prefixes};
 
 /// Those of this node's interfaces that pools name. Others see by this which node can speak DHCP.
 pub(super) fn named(own: &Prefixes, desired: &Desired) -> Prefixes {

@@ -11,10 +11,8 @@ use std::{
 };
 
 use hyper::{Response, StatusCode};
-use lb_node::{
-    compile,
-    desired::{Condition, Desired, ServiceName, Surroundings},
-};
+use lb_model::{Condition, Desired, ServiceName, Surroundings};
+use lb_node::compile;
 use serde_json::json;
 use tokio::{sync::watch, task::AbortHandle};
 

@@ -6,10 +6,8 @@ use std::{
 };
 
 use lb_common::{Verdict, verdict::Fate};
-use lb_node::{
-    datapath::{Datapath, Probe},
-    desired::{Desired, Family, Frontend, Service},
-};
+use lb_model::{Desired, Family, Frontend, Service};
+use lb_node::datapath::{Datapath, Probe};
 
 use super::{in_force::InForce, links::Links};
 

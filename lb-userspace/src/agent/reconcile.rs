@@ -6,9 +6,9 @@ use std::{
 };
 
 use lb_common::AddressUse;
+use lb_model::{Desired, Learned, Service, Surroundings};
 use lb_node::{
     datapath::heap,
-    desired::{Desired, Learned, Service, Surroundings},
     net::{Snapshot, is_local_endpoint},
 };
 use lb_source::{News, Outcome, Source};

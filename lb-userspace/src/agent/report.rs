@@ -4,10 +4,10 @@ use std::{collections::BTreeMap, net::SocketAddr};
 
 use anyhow::Context;
 use lb_common::{ABI_VERSION, Addr, BackendId, Port, Protocol, Verdict, trip};
+use lb_model::{Condition, Endpoint, ServiceName};
 use lb_node::{
     announce::AnnounceState,
     datapath::{DatapathError, Probe},
-    desired::{Condition, Endpoint, ServiceName},
 };
 
 use super::{

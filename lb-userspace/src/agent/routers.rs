@@ -7,7 +7,7 @@ use std::{
 
 use ipnet::IpNet;
 use kube_core::{Selector, SelectorExt};
-use lb_node::desired::{Desired, Labels, RouteAttributes, ServiceName};
+use lb_model::{Desired, Labels, RouteAttributes, ServiceName};
 
 use crate::bgp::{Orders, SessionStatus, Speaker};
 

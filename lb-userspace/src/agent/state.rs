@@ -4,10 +4,10 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use lb_common::AddressUse;
+use lb_model::Prefixes;
 use lb_node::{
     announce::Announcer,
     datapath::{Datapath, Lease},
-    desired::Prefixes,
     net::Network,
 };
 use lb_source::Source;

@@ -3,9 +3,9 @@
 use std::{net::IpAddr, sync::Arc};
 
 use lb_common::{Mode, Protocol};
+use lb_model::Family;
 use lb_node::{
     datapath::Records,
-    desired::Family,
     net::Mac,
     trip::{self, Outcome, Trip},
 };

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use lb_node::desired::{Service, ServiceName};
+use lb_model::{Service, ServiceName};
 
 use super::state::State;
 use crate::control::{Trouble, TroubleKind};

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use lb_node::desired::{Census, Desired, Node};
+use lb_model::{Census, Desired, Node};
 use lb_source::{Loaded, Source};
 use prometheus_client::metrics::histogram::Histogram;
 use tokio::time::Instant;

@@ -9,9 +9,9 @@ use std::{
 };
 
 use lb_common::{Backend, Mode};
+use lb_model::{Desired, Family};
 use lb_node::{
     compile::image::MapImage,
-    desired::{Desired, Family},
     net::{Link, Snapshot, is_local_endpoint},
 };
 

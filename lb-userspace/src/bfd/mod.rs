@@ -16,7 +16,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lb_node::desired::Detection;
+use lb_model::Detection;
 use nix::{
     cmsg_space,
     poll::{PollFd, PollFlags, PollTimeout, poll},

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use lb_node::desired::Detection;
+use lb_model::Detection;
 
 /// Bytes of a packet without authentication.
 pub(super) const LEN: usize = 24;

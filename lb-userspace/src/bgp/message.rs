@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Context, bail, ensure};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
-use lb_node::desired::{RouteAttributes, RouteCommunity, Router};
+use lb_model::{RouteAttributes, RouteCommunity, Router};
 use netgauze_bgp_pkt::{
     BgpMessage,
     capabilities::{

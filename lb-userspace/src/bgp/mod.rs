@@ -18,7 +18,7 @@ use std::{
 };
 
 use ipnet::IpNet;
-use lb_node::desired::{RouteAttributes, Router};
+use lb_model::{RouteAttributes, Router};
 use serde::{Deserialize, Serialize};
 use tokio::{sync::watch, task::JoinHandle, time::timeout};
 

@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context, bail, ensure};
 use futures_util::{Stream, StreamExt, stream};
 use ipnet::IpNet;
-use lb_node::desired::{Asn, Router};
+use lb_model::{Asn, Router};
 use netgauze_bgp_pkt::{
     BgpMessage,
     notification::{BgpNotificationMessage, CeaseError, OpenMessageError},

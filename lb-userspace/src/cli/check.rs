@@ -2,10 +2,8 @@
 
 use std::{collections::BTreeMap, fmt};
 
-use lb_node::{
-    compile::{self, CompileError, image},
-    desired::{BalancerName, Desired, Surroundings},
-};
+use lb_model::{BalancerName, Desired, Surroundings};
+use lb_node::compile::{self, CompileError, image};
 use lb_source::{Outcome, Source};
 
 use crate::ipam::{self, Assignment, Authority, Ledger};

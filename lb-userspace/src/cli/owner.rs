@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr, path::PathBuf, process::ExitCode};
 
-use lb_node::desired::Desired;
+use lb_model::Desired;
 use lb_source::Source;
 
 use super::{Output, ask, show};

@@ -6,7 +6,7 @@ use kube::{
     api::ListParams,
     runtime::events::{Event, EventType, Recorder, Reporter},
 };
-use lb_node::desired::BalancerName;
+use lb_model::BalancerName;
 use lb_source::{
     gateway::{self, types::Gateway},
     metallb::bgp::BgpPeer,

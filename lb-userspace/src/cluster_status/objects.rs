@@ -12,7 +12,7 @@ use kube::{
     runtime::events::EventType,
 };
 use lb_common::hash;
-use lb_node::desired::BalancerName;
+use lb_model::BalancerName;
 use lb_source::metallb::types::{Resource, ServiceBgpStatusSpec, ServiceL2StatusSpec, Spec};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};

@@ -15,10 +15,8 @@ use std::{
 };
 
 use lb_common::Protocol;
-use lb_node::{
-    datapath::Attachment,
-    desired::{self, BalancerName, ServiceName},
-};
+use lb_model::{BalancerName, ServiceName};
+use lb_node::datapath::Attachment;
 use serde::{Deserialize, Serialize};
 
 pub use self::owner::{MemberStatus, Members, Owner, Place};
@@ -332,7 +330,7 @@ impl Service {
     }
 
     /// A service that is not in force, for the lack of an address.
-    pub(crate) fn idle(name: &ServiceName, service: &desired::Service, why: String) -> Self {
+    pub(crate) fn idle(name: &ServiceName, service: &lb_model::Service, why: String) -> Self {
         Self {
             name: name.to_string(),
             frontends: Vec::new(),

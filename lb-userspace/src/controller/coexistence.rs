@@ -15,7 +15,7 @@ use std::{
 };
 
 use k8s_openapi::api::core::v1::Service;
-use lb_node::desired::BalancerName;
+use lb_model::BalancerName;
 use lb_source::{kubernetes, metallb::types::IpAddressPool};
 use serde_json::Value;
 

@@ -6,7 +6,7 @@ use kube::{
     Api, Client,
     api::{DynamicObject, Patch, PatchParams},
 };
-use lb_node::desired::BalancerName;
+use lb_model::BalancerName;
 use lb_source::{
     cluster::causes,
     gateway::{Assigned, Plan, StatusPatch},

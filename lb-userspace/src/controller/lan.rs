@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 use kube::{Api, Client, api::ListParams};
-use lb_node::desired::Learned;
+use lb_model::Learned;
 use lb_source::{cluster::causes, metallb::types::ServiceL2Status};
 use tokio::time::{Instant, timeout};
 

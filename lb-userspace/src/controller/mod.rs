@@ -23,7 +23,7 @@ use std::{
 
 use anyhow::Context;
 use kube::runtime::{utils::Backoff, watcher::DefaultBackoff};
-use lb_node::desired::BalancerName;
+use lb_model::BalancerName;
 use lb_source::{
     Note, Outcome,
     cluster::{Cluster, Scene},

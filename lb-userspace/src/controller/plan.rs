@@ -14,7 +14,7 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::ObjectMeta,
 };
 use kube::Resource;
-use lb_node::desired::{BalancerName, Family};
+use lb_model::{BalancerName, Family};
 use lb_source::{
     Note,
     cluster::Scene,

@@ -36,7 +36,7 @@ impl Settled {
 mod tests {
     use std::{net::SocketAddr, sync::Arc};
 
-    use lb_node::desired::{Condition, Endpoint};
+    use lb_model::{Condition, Endpoint};
     use lb_source::{
         Note, Origin,
         kubernetes::{self, Known, Objects, Sourced, Terms},

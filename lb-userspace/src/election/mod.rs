@@ -13,7 +13,7 @@ use std::{
     net::IpAddr,
 };
 
-use lb_node::desired::{Node, TrafficPolicy};
+use lb_model::{Node, TrafficPolicy};
 use sha2::{Digest, Sha256};
 
 pub use self::subject::{Advertised, Subject, subjects};

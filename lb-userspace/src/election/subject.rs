@@ -7,7 +7,7 @@ use std::{
 };
 
 use kube_core::{Selector, SelectorExt};
-use lb_node::desired::{
+use lb_model::{
     Advertisement, Balancer, Condition, Desired, Endpoint, Labels, Service, ServiceName,
     TrafficPolicy, with_prefix,
 };

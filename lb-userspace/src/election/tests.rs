@@ -1,4 +1,4 @@
-use lb_node::desired::{
+use lb_model::{
     AddressRange, Advertisement, Balancer, BalancerName, Condition, Desired, Endpoint, Frontend,
     Labels, Pool, Service, ServiceName,
 };

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use lb_node::desired::{Desired, HealthCheck};
+use lb_model::{Desired, HealthCheck};
 use tokio::{
     sync::{Semaphore, mpsc},
     task::AbortHandle,
@@ -157,7 +157,7 @@ fn delay(key: &Key, most: Duration) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use lb_node::desired::{Condition, Endpoint, Service, ServiceName};
+    use lb_model::{Condition, Endpoint, Service, ServiceName};
 
     use super::*;
 

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Instant};
 
-use lb_node::desired::{Desired, HealthCheck};
+use lb_model::{Desired, HealthCheck};
 
 use super::Key;
 

@@ -15,7 +15,7 @@ mod probe;
 
 use std::net::SocketAddr;
 
-use lb_node::desired::{Condition, Desired, HealthCheck, ServiceName};
+use lb_model::{Condition, Desired, HealthCheck, ServiceName};
 
 pub use self::{
     checker::{Checker, Observation},

@@ -4,7 +4,7 @@ use std::{net::SocketAddr, time::Duration};
 
 use hyper::{Request, StatusCode, client::conn::http1, header};
 use hyper_util::rt::TokioIo;
-use lb_node::desired::{HealthCheck, HealthProbe};
+use lb_model::{HealthCheck, HealthProbe};
 use tokio::{net::TcpStream, time::timeout};
 
 const USER_AGENT: &str = concat!("naru/", env!("CARGO_PKG_VERSION"));

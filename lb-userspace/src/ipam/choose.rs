@@ -6,9 +6,7 @@ use std::{
 };
 
 use kube_core::SelectorExt;
-use lb_node::desired::{
-    AddressRange, Balancer, BalancerName, Desired, Family, Pool, ServiceAllocation,
-};
+use lb_model::{AddressRange, Balancer, BalancerName, Desired, Family, Pool, ServiceAllocation};
 
 use super::{Refusal, dhcp, holdings::Holdings};
 

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use lb_node::desired::{Balancer, BalancerName, Desired, Pool};
+use lb_model::{Balancer, BalancerName, Desired, Pool};
 
 use super::Refusal;
 

@@ -5,7 +5,7 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use lb_node::desired::{AddressRange, Balancer, BalancerName, Desired, Frontend, ServiceName};
+use lb_model::{AddressRange, Balancer, BalancerName, Desired, Frontend, ServiceName};
 
 use super::Refusal;
 

@@ -6,7 +6,7 @@ use std::{
     net::IpAddr,
 };
 
-use lb_node::desired::BalancerName;
+use lb_model::BalancerName;
 use serde::{Deserialize, Serialize};
 
 use super::choose::Choice;

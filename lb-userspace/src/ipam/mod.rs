@@ -23,7 +23,7 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use lb_node::desired::{BalancerName, Desired, Family, Frontend, ServiceName};
+use lb_model::{BalancerName, Desired, Family, Frontend, ServiceName};
 
 pub use self::{
     dhcp::Lessee,

@@ -9,7 +9,7 @@ use std::{
     net::{IpAddr, Ipv6Addr},
 };
 
-use lb_node::desired::{AddressRange, Balancer, Desired, Pool, is_suffix, prefix_of, with_prefix};
+use lb_model::{AddressRange, Balancer, Desired, Pool, is_suffix, prefix_of, with_prefix};
 
 use super::{Refusal, holdings::Holdings};
 

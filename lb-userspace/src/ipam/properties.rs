@@ -6,7 +6,7 @@ use std::{
 };
 
 use lb_common::Protocol;
-use lb_node::desired::{
+use lb_model::{
     AddressRange, Balancer, BalancerName, Condition, Desired, Endpoint, Family, Labels, Pool,
     Service, ServiceName, TrafficPolicy,
 };

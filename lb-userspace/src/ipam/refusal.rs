@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use lb_node::desired::{BalancerName, Family, Frontend, ServiceName};
+use lb_model::{BalancerName, Family, Frontend, ServiceName};
 
 /// Why a Service of type LoadBalancer has no address, with what to do about it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

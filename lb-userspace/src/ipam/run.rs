@@ -5,7 +5,7 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use lb_node::desired::{Balancer, BalancerName, Desired, Frontend, Service, ServiceName};
+use lb_model::{Balancer, BalancerName, Desired, Frontend, Service, ServiceName};
 
 use super::{
     Assignment, Authority, Change, Displaced, Entry, Ledger, Refusal,

@@ -7,7 +7,7 @@ use std::{
     net::IpAddr,
 };
 
-use lb_node::desired::{BalancerName, Desired};
+use lb_model::{BalancerName, Desired};
 use proptest::{prelude::*, test_runner::RngSeed};
 
 use super::{

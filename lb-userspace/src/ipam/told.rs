@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use lb_node::desired::BalancerName;
+use lb_model::BalancerName;
 
 use super::{Entry, Ledger};
 

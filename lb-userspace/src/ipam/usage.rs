@@ -5,10 +5,8 @@ use std::{
     net::IpAddr,
 };
 
-use lb_node::{
-    desired::{AddressRange, BalancerName, Family, Pool},
-    dhcp::mac_of,
-};
+use lb_model::{AddressRange, BalancerName, Family, Pool};
+use lb_node::dhcp::mac_of;
 use serde::{Deserialize, Serialize};
 
 use super::{Assignment, choose::is_buggy, holdings::Holdings};

@@ -10,7 +10,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lb_node::{datapath::ConnectPrograms, tcp_table};
+use lb_node::datapath::ConnectPrograms;
+use lb_source::tcp_table;
 
 use super::role::{Proxy, Sighting};
 

@@ -16,8 +16,10 @@ use std::{
 
 use k8s_openapi::api::core::v1::Pod;
 use kube::{Api, ResourceExt, api::ListParams};
-use lb_node::state_file;
-use lb_source::cluster::{Cluster, causes};
+use lb_source::{
+    cluster::{Cluster, causes},
+    state_file,
+};
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::watch,

@@ -7,7 +7,8 @@ use std::{
 };
 
 use chitchat::NodeState;
-use lb_node::{desired::Prefixes, net::Mac};
+use lb_model::Prefixes;
+use lb_node::net::Mac;
 use serde_json::json;
 
 use super::features::{Feature, Features};

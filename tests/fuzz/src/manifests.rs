@@ -3,13 +3,11 @@
 use std::collections::BTreeMap;
 
 use lb_common::config::DEFAULT_SNAT_PORTS;
-use lb_node::{
-    compile::{
-        compile,
-        image::{InUse, MapImage},
-        render::Dump,
-    },
-    desired::{Desired, DeviceFacts, Snat, Surroundings},
+use lb_model::{Desired, DeviceFacts, Snat, Surroundings};
+use lb_node::compile::{
+    compile,
+    image::{InUse, MapImage},
+    render::Dump,
 };
 use lb_source::manifest;
 use naru::ipam::{self, Authority, Ledger};

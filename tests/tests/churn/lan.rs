@@ -9,7 +9,7 @@ use std::{
 };
 
 use lb_common::{Algorithm, Hook, Mode, Protocol, maglev};
-use lb_node::desired::{self, Condition, Desired, Endpoint, Service, ServiceName};
+use lb_model::{Condition, Desired, Endpoint, Service, ServiceName};
 use nix::{
     net::if_::if_nametoindex,
     sched::{CloneFlags, unshare},
@@ -175,13 +175,13 @@ impl Lan {
 
     fn apply(&mut self) {
         let nodes = peers().map(|(name, addr)| {
-            let node = desired::Node {
+            let node = lb_model::Node {
                 addresses: BTreeSet::from([addr.into()]),
-                ..desired::Node::default()
+                ..lb_model::Node::default()
             };
             (name, node)
         });
-        let frontend = desired::Frontend {
+        let frontend = lb_model::Frontend {
             addr: SocketAddr::new(VIP.into(), PORT),
             protocol: Protocol::Tcp,
         };

@@ -8,10 +8,10 @@ use std::{
 };
 
 use lb_common::{Hook, config::DEFAULT_SNAT_PORTS};
+use lb_model::{Desired, DeviceFacts, Snat, Surroundings};
 use lb_node::{
     compile::{compile, image::MapImage},
     datapath::{self, Datapath, Options, TestFrame},
-    desired::{Desired, DeviceFacts, Snat, Surroundings},
 };
 
 use crate::lan;

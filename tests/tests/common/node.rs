@@ -7,7 +7,7 @@ use std::{
     ops::RangeInclusive,
 };
 
-use lb_node::desired::{DeviceFacts, Snat, Surroundings};
+use lb_model::{DeviceFacts, Snat, Surroundings};
 use naru_tests::ip;
 use nix::net::if_::if_nametoindex;
 

@@ -6,7 +6,7 @@ use std::{
 };
 
 use lb_common::{Mode, Protocol, maglev};
-use lb_node::desired::{self, Condition, Endpoint, Frontend};
+use lb_model::{Condition, Endpoint, Frontend};
 
 use crate::{
     node,
@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// A service as the compiler takes it.
-pub(crate) fn desired(service: &Service) -> desired::Service {
+pub(crate) fn desired(service: &Service) -> lb_model::Service {
     let protocol = Protocol::from_number(service.protocol).expect("a balanced protocol");
     let frontends = service
         .frontends
@@ -38,7 +38,7 @@ pub(crate) fn desired(service: &Service) -> desired::Service {
         (backend.addr, endpoint)
     };
     let endpoints = service.backends.iter().map(endpoint);
-    desired::Service {
+    lb_model::Service {
         frontends: frontends.collect(),
         algorithm: service.algorithm,
         // The smallest: what stands in the table is not the program's doing.
@@ -51,7 +51,7 @@ pub(crate) fn desired(service: &Service) -> desired::Service {
             .map(|(ip, len)| format!("{ip}/{len}").parse().expect("a network"))
             .collect(),
         endpoints: endpoints.collect(),
-        ..desired::Service::default()
+        ..lb_model::Service::default()
     }
 }
 

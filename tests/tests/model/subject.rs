@@ -9,10 +9,10 @@ use std::{
 };
 
 use lb_common::{Affinity, Client, Hook, Stats, Tuple as Key, Verdict, config::MAX_VISITORS};
+use lb_model::{Desired, ServiceName, Surroundings};
 use lb_node::{
     compile::{compile, image::MapImage},
     datapath::{Datapath, Options, Records},
-    desired::{Desired, ServiceName, Surroundings},
 };
 use nix::time::{ClockId, clock_gettime};
 

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, thread::sleep, time::Duration};
 
 use lb_common::Algorithm::{self, Maglev, RoundRobin};
-use lb_node::desired::Service;
+use lb_model::Service;
 
 use crate::prelude::*;
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use lb_common::Algorithm;
-use lb_node::desired::Service;
+use lb_model::Service;
 
 use crate::prelude::*;
 

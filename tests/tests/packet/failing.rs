@@ -2,7 +2,7 @@
 
 use aya::maps::HashMap;
 use lb_common::{Entry, Frontend, Port};
-use lb_node::desired::Service;
+use lb_model::Service;
 
 use crate::prelude::*;
 

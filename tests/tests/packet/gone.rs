@@ -2,7 +2,7 @@
 
 use std::{thread::sleep, time::Duration};
 
-use lb_node::desired::Service;
+use lb_model::Service;
 
 use crate::{errors::about_reply, prelude::*};
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use lb_node::desired::{Family, NodePort, Service, Snat};
+use lb_model::{Family, NodePort, Service, Snat};
 
 use crate::prelude::*;
 

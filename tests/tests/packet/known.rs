@@ -10,7 +10,7 @@ use lb_common::{
     config::DEFAULT_SNAT_PORTS,
     flow,
 };
-use lb_node::desired::Snat;
+use lb_model::Snat;
 
 use crate::prelude::*;
 

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, thread, time::Duration};
 
-use lb_node::desired::Snat;
+use lb_model::Snat;
 
 use crate::{known::connect, prelude::*};
 

@@ -1,7 +1,7 @@
 //! Replies of local backends that get their frontend back without a record of the flow.
 
 use lb_common::Algorithm;
-use lb_node::desired::Service;
+use lb_model::Service;
 
 use crate::prelude::*;
 

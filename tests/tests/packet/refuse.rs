@@ -1,6 +1,6 @@
 //! Answers of the balancer itself: refusals where nobody serves a client, and echo replies.
 
-use lb_node::desired::{Service, TrafficPolicy};
+use lb_model::{Service, TrafficPolicy};
 
 use crate::prelude::*;
 

@@ -1,7 +1,7 @@
 //! Addresses that the cases use, the same for IPv4 and IPv6, and services at them.
 
 use lb_common::{Algorithm, Mode};
-use lb_node::desired::Service;
+use lb_model::Service;
 
 use crate::{
     frames::{ACK, FIN, Frame as _, NODE_MAC, PSH, Packet, SYN, endpoints, tcp},

@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use lb_common::{Algorithm, Mode};
-use lb_node::desired::Service;
+use lb_model::Service;
 
 use crate::prelude::*;
 

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, thread, time::Duration};
 
 use lb_common::Algorithm;
-use lb_node::desired::Service;
+use lb_model::Service;
 
 use crate::prelude::*;
 

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use lb_common::{Algorithm, Mode};
-use lb_node::desired::{Service, TrafficPolicy};
+use lb_model::{Service, TrafficPolicy};
 
 use crate::prelude::*;
 
@@ -39,7 +39,7 @@ fn affine(side: &Side) -> Service {
 fn failing(side: &Side) -> Service {
     let mut service = four(side);
     for endpoint in service.endpoints.values_mut() {
-        endpoint.condition = lb_node::desired::Condition::Unhealthy;
+        endpoint.condition = lb_model::Condition::Unhealthy;
     }
     service
 }

@@ -14,10 +14,10 @@ use aya::maps::HashMap;
 use lb_common::{
     Algorithm, Direct, Hook, Protocol, Tuple, Verdict, config::DEFAULT_SNAT_PORTS, maglev,
 };
+use lb_model::{Condition, Desired, Endpoint, Frontend, Service, ServiceName, Snat, Surroundings};
 use lb_node::{
     compile::compile,
     datapath::{Applied, DatapathError, GoneFlows, Options, Swept},
-    desired::{Condition, Desired, Endpoint, Frontend, Service, ServiceName, Snat, Surroundings},
 };
 use naru_tests::ip;
 use nix::sched::{CloneFlags, unshare};

@@ -16,13 +16,13 @@ use lb_common::{
     config::{MAX_ADDRESSES, MAX_PRIMARIES, MAX_SERVICES},
     service::handover_table,
 };
+use lb_model::{Census, Desired, Service, ServiceName, Shared, Surroundings};
 
 use super::{
     Memo, Result, compile_with, image,
     image::{InUse, MapImage},
     key, primaries, whole,
 };
-use crate::desired::{self, Census, Desired, Service, ServiceName, Shared, Surroundings};
 
 /// The same as [`compile_with`], in the time that the services take whose endpoints have changed
 /// since `before` came to `image`; where more has changed, in that of all.
@@ -118,7 +118,7 @@ impl<'a> Change<'a> {
         let protocol = service[0].protocol()?;
         for &addr in endpoints {
             self.addresses.insert(addr.ip());
-            let endpoint = key(&desired::Frontend { addr, protocol });
+            let endpoint = key(&lb_model::Frontend { addr, protocol });
             self.endpoints.insert(endpoint);
         }
         self.services.insert(name, service);

@@ -6,13 +6,13 @@ use std::{
 };
 
 use lb_common::{Backend, BackendId, Frontend, Mode, Port};
+use lb_model::{Condition, Node};
 
 use super::{
     CompileError, Result,
     image::InUse,
     parts::{Located, Part, PartName, Reach},
 };
-use crate::desired::{Condition, Node};
 
 /// What makes two endpoints the same backend, whichever services name them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

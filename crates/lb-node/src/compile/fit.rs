@@ -6,13 +6,13 @@
 use std::collections::BTreeMap;
 
 use lb_common::Algorithm;
+use lb_model::{Desired, Service, ServiceName, Surroundings};
 
 use super::{
     CompileError, Memo, Result, SOURCE_RANGES, compile_again, compile_with,
     image::{InUse, MapImage},
     whole,
 };
-use crate::desired::{Desired, Service, ServiceName, Surroundings};
 
 /// What was wanted, and as much of it as there was room for.
 #[derive(Clone, Debug, PartialEq, Eq)]

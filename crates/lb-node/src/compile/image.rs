@@ -13,9 +13,9 @@ use lb_common::{
     Addr, AddressUse, Backend, BackendId, Client, Device, Entry, Family, Frontend, NodePortUse,
     Primary, Slot, SlotTable, config::MAX_SERVICES,
 };
+use lb_model::ServiceName;
 
 pub use self::backends::Backends;
-use crate::desired::ServiceName;
 
 /// The contents of all maps that configuration decides.
 ///

@@ -37,10 +37,7 @@ use lb_common::{
     },
     service::handover_table,
 };
-
-use crate::desired::{
-    self, Census, Desired, DeviceFacts, Family, Service, ServiceName, Snat, Surroundings,
-};
+use lb_model::{Census, Desired, DeviceFacts, Family, Service, ServiceName, Snat, Surroundings};
 
 pub use self::{
     again::compile_again,
@@ -80,7 +77,7 @@ pub enum CompileError {
     #[error("{frontend} is a frontend of both {one} and {other}; remove it from one of them")]
     FrontendTwice {
         /// What both want.
-        frontend: desired::Frontend,
+        frontend: lb_model::Frontend,
         /// The first by name.
         one: ServiceName,
         /// The second by name.
@@ -429,7 +426,7 @@ fn ticks(time: std::time::Duration) -> u32 {
 }
 
 /// The map key of a frontend.
-fn key(frontend: &desired::Frontend) -> Frontend {
+fn key(frontend: &lb_model::Frontend) -> Frontend {
     Frontend::new(
         frontend.addr.ip().into(),
         Port::new(frontend.addr.port()),

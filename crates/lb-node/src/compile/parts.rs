@@ -12,16 +12,16 @@ use std::{
 };
 
 use lb_common::{BackendId, Mode, NodePortUse, Protocol};
+use lb_model::{
+    Condition, Desired, Endpoint, Family, Frontend, Service, ServiceName, Surroundings,
+    TrafficPolicy,
+};
 
 use super::{
     CompileError, Result,
     image::InUse,
     key,
     topology::{Place, ZONE},
-};
-use crate::desired::{
-    Condition, Desired, Endpoint, Family, Frontend, Service, ServiceName, Surroundings,
-    TrafficPolicy,
 };
 
 /// Names a part: in the order of the services' names, without comparing any.

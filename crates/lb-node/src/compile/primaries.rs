@@ -7,13 +7,13 @@ use std::{
 
 use imbl::OrdMap;
 use lb_common::{Addr, Frontend, Mode, Port, Primary, Protocol};
+use lb_model::Surroundings;
 
 use super::{
     image::{InUse, MapImage, spread},
     key,
     parts::{Located, Part, PartName},
 };
-use crate::desired::{self, Surroundings};
 
 /// Whether a flow to a backend may go without a record, both ways. Of datagrams nobody can
 /// tell whether they answer anything, and `nat` has ports to remember.
@@ -28,7 +28,7 @@ pub(super) fn goes_alone(mode: Mode, protocol: Protocol) -> bool {
 /// What is known when primaries are chosen.
 pub(super) struct Reached<'a> {
     pub(super) parts: &'a BTreeMap<PartName, Part<'a>>,
-    pub(super) owners: &'a BTreeMap<desired::Frontend, PartName>,
+    pub(super) owners: &'a BTreeMap<lb_model::Frontend, PartName>,
     pub(super) indices: &'a BTreeMap<PartName, u32>,
     pub(super) surroundings: &'a Surroundings,
     pub(super) in_use: &'a InUse,
@@ -50,7 +50,7 @@ pub(super) fn primaries(reached: &Reached<'_>) -> OrdMap<Frontend, Primary> {
         let protocol = part.protocol;
         here.extend(local(part).map(|it| {
             let addr = it.addr;
-            (key(&desired::Frontend { addr, protocol }), place, it.id)
+            (key(&lb_model::Frontend { addr, protocol }), place, it.id)
         }));
     }
     // What is said of each backend together, in the order of the parts.
@@ -93,11 +93,11 @@ fn local<'a>(part: &'a Part<'_>) -> impl Iterator<Item = &'a Located<'a>> {
 
 impl Reached<'_> {
     /// The frontend that a part's local endpoints may be restored to.
-    fn candidate(&self, name: &PartName, part: &Part<'_>) -> Option<(desired::Frontend, u32)> {
+    fn candidate(&self, name: &PartName, part: &Part<'_>) -> Option<(lb_model::Frontend, u32)> {
         if part.protocol != Protocol::Tcp || !part.computes(self.surroundings) {
             return None;
         }
-        let rank = |frontend: &&desired::Frontend| {
+        let rank = |frontend: &&lb_model::Frontend| {
             let own = part.service.frontends.contains(frontend);
             let external = part.service.external.contains(frontend);
             (!own, !external, **frontend)
@@ -111,7 +111,7 @@ impl Reached<'_> {
         if primary.is_none() {
             return None;
         }
-        let frontend = desired::Frontend {
+        let frontend = lb_model::Frontend {
             addr: SocketAddr::new(primary.addr.to_ip(), primary.port.get()),
             protocol: Protocol::from_number(of.protocol)?,
         };
@@ -140,7 +140,7 @@ pub(super) fn record(image: &mut MapImage, parts: &BTreeMap<PartName, Part<'_>>)
         let restored: BTreeSet<(Addr, Port)> = local(part)
             .filter_map(|it| {
                 let (addr, protocol) = (it.addr, part.protocol);
-                let of = key(&desired::Frontend { addr, protocol });
+                let of = key(&lb_model::Frontend { addr, protocol });
                 let primary = image.primaries.get(&of).filter(|it| !it.is_none())?;
                 Some((primary.addr, primary.port))
             })

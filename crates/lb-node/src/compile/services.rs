@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
 use lb_common::config::MAX_SERVICES;
+use lb_model::Frontend;
 
 use super::{
     CompileError, Result,
@@ -10,7 +11,6 @@ use super::{
     key,
     parts::{Part, PartName},
 };
-use crate::desired::Frontend;
 
 /// Gives every part an index: the one its frontends have, else the lowest free one. What
 /// packets come by counts first.

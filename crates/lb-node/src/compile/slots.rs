@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use lb_common::config::MAX_SLOTS;
+use lb_model::{Condition, Surroundings};
 
 use super::{
     image::InUse,
     maglev::{Tables, Turns},
     parts::{Located, Part},
 };
-use crate::desired::{Condition, Surroundings};
 
 /// Length of a round-robin table beyond which weights are scaled down.
 ///

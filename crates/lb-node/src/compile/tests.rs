@@ -6,10 +6,10 @@ use std::{
 };
 
 use lb_common::{Algorithm, Backend, BackendId, Protocol, maglev};
+use lb_model::{Condition, Endpoint, Service, TrafficPolicy};
 use proptest::prelude::*;
 
 use super::*;
-use crate::desired::{Condition, Endpoint, Service, TrafficPolicy};
 
 mod reach;
 mod room;
@@ -35,7 +35,7 @@ fn pod(ip: u8, weight: u32, condition: Condition) -> (SocketAddr, Endpoint) {
 /// A service at its own addresses and cluster IPs of these numbers.
 fn at(ips: &BTreeSet<u8>, protocol: Protocol, service: Service) -> Service {
     let frontends = |net| {
-        let frontend = move |&ip: &u8| desired::Frontend {
+        let frontend = move |&ip: &u8| lb_model::Frontend {
             addr: addr(net, ip, 80),
             protocol,
         };
@@ -79,8 +79,8 @@ fn name(n: u8) -> ServiceName {
 }
 
 /// `192.0.2.1:80` over TCP.
-pub(super) fn tcp(addr: &str) -> desired::Frontend {
-    desired::Frontend {
+pub(super) fn tcp(addr: &str) -> lb_model::Frontend {
+    lb_model::Frontend {
         addr: addr.parse().expect("address"),
         protocol: Protocol::Tcp,
     }
@@ -403,7 +403,7 @@ fn each_family_has_its_own_table_and_its_own_endpoints() {
 
 #[test]
 fn node_ports_give_way_to_what_was_given_by_name_and_clash_with_each_other() {
-    let node_port = Some(desired::NodePort {
+    let node_port = Some(lb_model::NodePort {
         port: 80,
         protocol: Protocol::Tcp,
         families: BTreeSet::from([Family::V4]),

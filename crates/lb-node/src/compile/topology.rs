@@ -1,6 +1,6 @@
 //! Which endpoints are near enough, by the hints that a cluster gives them.
 
-use crate::desired::{Condition, Endpoint, Hints};
+use lb_model::{Condition, Endpoint, Hints};
 
 /// The label of a Node that names its zone.
 pub(super) const ZONE: &str = "topology.kubernetes.io/zone";

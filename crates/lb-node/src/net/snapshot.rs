@@ -8,6 +8,7 @@ use std::{
 };
 
 use ipnet::IpNet;
+use lb_model::{DeviceFacts, Prefixes, Snat, Surroundings, prefix_of};
 use rtnetlink::packet_route::{
     address::{AddressAttribute, AddressFlags, AddressMessage, AddressScope},
     link::{
@@ -17,7 +18,6 @@ use rtnetlink::packet_route::{
 };
 
 use super::{Mac, NetError, Result};
-use crate::desired::{DeviceFacts, Prefixes, Snat, Surroundings, prefix_of};
 
 /// The links and addresses of this network namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -23,13 +23,14 @@ use kube::{
     client::Body,
     runtime::{WatchStreamExt, watcher},
 };
-use lb_node::{state_file, tcp_table};
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::Mutex,
     task::spawn_blocking,
     time::{sleep, timeout},
 };
+
+use crate::{state_file, tcp_table};
 
 /// Name of the file in the state directory.
 const FILE: &str = "api-servers.json";

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use kube_core::Selector;
 use lb_common::Protocol;
+use lb_model::Labels;
 
 use super::{
     plan::{Check, Gateway, Listener, Subject, fault},
@@ -13,7 +14,6 @@ use crate::{
     object::{Sourced, is_name},
     rules,
 };
-use lb_node::desired::Labels;
 
 /// The reason for listeners that share a port.
 pub(super) const CONFLICT: &str = "ProtocolConflict";

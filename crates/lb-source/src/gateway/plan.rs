@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use kube_core::Selector;
 use lb_common::Protocol;
+use lb_model::{BalancerName, Labels};
 use serde_json::Value;
 
 use super::types::{Reference, Resource, Spec};
@@ -11,7 +12,6 @@ use crate::{
     Findings, Note, Origin,
     object::{Key, Object, Sourced},
 };
-use lb_node::desired::{BalancerName, Labels};
 
 /// The `controllerName` of Naru's GatewayClasses.
 pub(super) const CONTROLLER: &str = "naru.dev/naru";

@@ -1,6 +1,7 @@
 //! Attaches routes to listeners, and finds their backends.
 
 use kube_core::SelectorExt;
+use lb_model::Labels;
 
 use super::{
     Index, Written,
@@ -8,7 +9,6 @@ use super::{
     types::{GROUP, Reference, Resource, RouteSpec},
 };
 use crate::{Findings, object::Key};
-use lb_node::desired::Labels;
 
 /// Adds the routes of one kind to a plan that has all Gateways.
 pub(super) fn attach<const UDP: bool>(

@@ -4,6 +4,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube_core::ApiResource;
+use lb_model::BalancerName;
 use serde_json::{Value, json};
 
 use super::{
@@ -11,7 +12,6 @@ use super::{
     plan::{CONTROLLER, Check, Gateway, Listener, Plan, Route, Subject, fault, items},
     types::GROUP,
 };
-use lb_node::desired::BalancerName;
 
 /// Naru's own condition of a Gateway. It also marks a status as written by Naru.
 const ANNOTATIONS: &str = "naru.dev/ValidAnnotations";

@@ -6,11 +6,11 @@ use std::borrow::Cow;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, Time};
 use kube_core::DynamicResourceScope;
+use lb_model::Labels;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::object::{Key, Object, since};
-use lb_node::desired::Labels;
 
 /// The API group.
 pub const GROUP: &str = "gateway.networking.k8s.io";

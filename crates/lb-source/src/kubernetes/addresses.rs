@@ -4,10 +4,10 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use k8s_openapi::api::core::v1::{Service, ServiceSpec};
+use lb_model::{Balancer, Family};
 
 use super::{LOAD_BALANCER_CLASS, Terms, balancer, input::Port, policies};
 use crate::{About, rules};
-use lb_node::desired::{Balancer, Family};
 
 /// In the place of a cluster IP: clients find the endpoints by DNS.
 const HEADLESS: &str = "None";

@@ -3,12 +3,12 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use lb_common::Algorithm;
+use lb_model::Service;
 
 use crate::{
     About, health,
     rules::{self, Objection},
 };
-use lb_node::desired::Service;
 
 pub(super) const PREFIX: &str = "naru.dev/";
 /// The annotations of a Service that Naru reads, with their meaning in Markdown.

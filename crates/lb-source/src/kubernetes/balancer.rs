@@ -6,10 +6,10 @@ use std::{
 };
 
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service, ServiceSpec};
+use lb_model::{Balancer, Family, Labels, TrafficPolicy};
 
 use super::Key;
 use crate::{About, rules};
-use lb_node::desired::{Balancer, Family, Labels, TrafficPolicy};
 
 /// MetalLB's annotations; the deprecated prefix is still read, and the other one wins.
 const PREFIXES: [&str; 2] = ["metallb.io/", "metallb.universe.tf/"];

@@ -7,6 +7,7 @@ use std::{
 };
 
 use k8s_openapi::api::core::v1::{Endpoints, Service};
+use lb_model::{Endpoint, Family};
 
 use super::{
     Key, Sourced,
@@ -18,7 +19,6 @@ use crate::{
     About, Findings,
     rules::{self, Objection},
 };
-use lb_node::desired::{Endpoint, Family};
 
 /// Finds what stands behind a Service.
 pub(super) struct Index<'a> {

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
 use k8s_openapi::api::core::v1::{Service, ServiceSpec};
+use lb_model::{Balancer, BalancerName, Desired, Endpoint, Family, ServiceName};
 use num_integer::Integer;
 
 use super::{
@@ -17,7 +18,6 @@ use crate::{
     health,
     metallb::Lan,
 };
-use lb_node::desired::{self, Balancer, BalancerName, Desired, Endpoint, Family, ServiceName};
 
 /// The highest weight that an endpoint gets. No slot table is finer.
 const HEAVIEST: u128 = 1_000_000;
@@ -27,7 +27,7 @@ const FINEST: u128 = 1 << 48;
 type Endpoints = BTreeMap<SocketAddr, Endpoint>;
 type Served = (
     Vec<(BalancerName, Arc<Balancer>)>,
-    Vec<(ServiceName, Arc<desired::Service>)>,
+    Vec<(ServiceName, Arc<lb_model::Service>)>,
 );
 
 impl Known {
@@ -103,7 +103,7 @@ impl Known {
 }
 
 /// Reads a Gateway's annotations like those of a Service, and records their faults in it.
-fn settings(gateway: &mut Gateway) -> (Balancer, desired::Service) {
+fn settings(gateway: &mut Gateway) -> (Balancer, lb_model::Service) {
     let mut like = Service::default();
     like.metadata.namespace = Some(gateway.subject.key.namespace.clone());
     like.metadata.labels = Some(gateway.labels.clone());
@@ -112,7 +112,7 @@ fn settings(gateway: &mut Gateway) -> (Balancer, desired::Service) {
         type_: Some("LoadBalancer".to_owned()),
         ..ServiceSpec::default()
     };
-    let mut every = desired::Service::default();
+    let mut every = lb_model::Service::default();
     let (mut minor, mut fatal) = (Findings::default(), Findings::default());
 
     let about = &mut minor.about(&gateway.subject.origin, "");
@@ -171,7 +171,7 @@ fn endpoints(
         let port = service.spec.as_ref()?.ports.as_ref()?.get(backend.port)?;
         let port = about.read(read_port(port))?;
         let annotations = service.metadata.annotations.as_ref();
-        let weights = annotations::read(annotations, &mut desired::Service::default(), about);
+        let weights = annotations::read(annotations, &mut lb_model::Service::default(), about);
         Some((
             backend.weight,
             input.endpoints(&backend.service, &port, &weights, about),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Endpoints, Service};
 use lb_common::Protocol;
-use lb_node::desired::{self, ServiceName};
+use lb_model::ServiceName;
 
 use super::{Slice, Sourced};
 
@@ -37,9 +37,9 @@ pub(super) struct Port {
 pub(super) struct Found {
     /// A service for each port; none where nobody reaches it. Those that take their address
     /// from a pool may have no frontend yet.
-    pub(super) ports: Vec<(ServiceName, Arc<desired::Service>)>,
+    pub(super) ports: Vec<(ServiceName, Arc<lb_model::Service>)>,
     /// It as a load balancer, where naru is that; the labels of its namespace are not known yet.
-    pub(super) balancer: Option<Arc<desired::Balancer>>,
+    pub(super) balancer: Option<Arc<lb_model::Balancer>>,
 }
 
 impl PartialEq for Input {

@@ -5,6 +5,8 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use lb_model::ServiceName;
+
 use super::{
     Key, Objects,
     input::{Found, Input},
@@ -13,7 +15,6 @@ use crate::{
     Findings, Loaded,
     gateway::plan::{Backend, Plan},
 };
-use lb_node::desired::ServiceName;
 
 /// What each Service came to, and what all of them did.
 #[derive(Debug, Default)]

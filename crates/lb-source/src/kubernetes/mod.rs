@@ -24,6 +24,7 @@ use std::{
 
 use k8s_openapi::api::core::v1::{Endpoints, Namespace, Node, Service};
 use lb_common::Protocol;
+use lb_model::{BalancerName, Desired, Frontend, Labels};
 
 pub use self::balancer::ingress;
 pub(super) use self::{again::same, balancer::is_wish, policies::is_guarded};
@@ -44,7 +45,6 @@ use super::{
     object::{Key, Object, is_name},
 };
 pub use crate::object::Sourced;
-use lb_node::desired::{BalancerName, Desired, Frontend, Labels};
 
 /// The [`Service::spec`]'s `loadBalancerClass` that names naru.
 pub const LOAD_BALANCER_CLASS: &str = "naru.dev/naru";

@@ -6,7 +6,6 @@ use k8s_openapi::api::core::v1::Node;
 
 use super::{Key, Sourced};
 use crate::{About, Findings};
-use lb_node::desired;
 
 /// The cluster autoscaler's mark on a node that it is about to remove.
 const TO_BE_DELETED: &str = "ToBeDeletedByClusterAutoscaler";
@@ -15,7 +14,7 @@ const TO_BE_DELETED: &str = "ToBeDeletedByClusterAutoscaler";
 pub(super) fn read(
     nodes: BTreeMap<Key, &Arc<Sourced<Node>>>,
     findings: &mut Findings,
-) -> BTreeMap<String, desired::Node> {
+) -> BTreeMap<String, lb_model::Node> {
     let nodes = nodes.into_iter().map(|(Key { name, .. }, node)| {
         let label = format!("Node {name}");
         let node = one(&node.object, &mut findings.about(&node.origin, &label));
@@ -24,13 +23,13 @@ pub(super) fn read(
     nodes.collect()
 }
 
-fn one(node: &Node, about: &mut About<'_>) -> desired::Node {
+fn one(node: &Node, about: &mut About<'_>) -> lb_model::Node {
     let mut taints = node.spec.iter().flat_map(|it| it.taints.iter().flatten());
     let is_marked = taints.any(|it| it.key == TO_BE_DELETED);
-    let mut known = desired::Node {
+    let mut known = lb_model::Node {
         labels: node.metadata.labels.clone().unwrap_or_default(),
         leaving: is_marked || node.metadata.deletion_timestamp.is_some(),
-        ..desired::Node::default()
+        ..lb_model::Node::default()
     };
     let status = node.status.iter();
     let addresses = status.clone().flat_map(|it| it.addresses.iter().flatten());

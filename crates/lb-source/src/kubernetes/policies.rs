@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Service, ServiceSpec};
+use lb_model::TrafficPolicy;
 
 use super::Sourced;
 use crate::{About, Findings, rules};
-use lb_node::desired::{self, TrafficPolicy};
 
 /// The older form of `spec.loadBalancerSourceRanges`; the field wins over it.
 const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
@@ -18,7 +18,7 @@ const DEFAULT_AFFINITY: i32 = 10_800;
 pub(super) fn read(
     service: &Service,
     spec: &ServiceSpec,
-    read: &mut desired::Service,
+    read: &mut lb_model::Service,
     about: &mut About<'_>,
 ) {
     let mut policy = |field: &str, text: &Option<String>| match text.as_deref() {

@@ -8,6 +8,7 @@ use std::{
 
 use k8s_openapi::{api::core::v1::ServicePort, apimachinery::pkg::util::intstr::IntOrString};
 use lb_common::{Protocol, maglev};
+use lb_model::{Family, Frontend, NodePort, ServiceName, TrafficPolicy};
 
 use super::{
     Key, Sourced, Terms,
@@ -17,7 +18,6 @@ use super::{
     policies,
 };
 use crate::{About, Findings, health, object::is_name, rules};
-use lb_node::desired::{self, Family, Frontend, NodePort, ServiceName, TrafficPolicy};
 
 /// Reads it.
 pub(super) fn ports(key: &Key, input: &Input, terms: &Terms, findings: &mut Findings) -> Found {
@@ -29,7 +29,7 @@ pub(super) fn ports(key: &Key, input: &Input, terms: &Terms, findings: &mut Find
         return Found::default();
     };
     // What holds for each of its ports.
-    let mut every = desired::Service::default();
+    let mut every = lb_model::Service::default();
     let weights = annotations::read(object.metadata.annotations.as_ref(), &mut every, about);
     let Some(addresses) = addresses::read(object, spec, terms, about) else {
         return Found::default();
@@ -80,7 +80,7 @@ pub(super) fn ports(key: &Key, input: &Input, terms: &Terms, findings: &mut Find
             };
             ips.iter().map(frontend).collect()
         };
-        let served = desired::Service {
+        let served = lb_model::Service {
             frontends: at(&addresses.load_balancer),
             external: at(&addresses.external),
             cluster: match port.protocol {
@@ -148,7 +148,7 @@ pub(super) fn ports(key: &Key, input: &Input, terms: &Terms, findings: &mut Find
 fn node_port(
     port: &Port,
     addresses: &Addresses,
-    endpoints: &BTreeMap<SocketAddr, desired::Endpoint>,
+    endpoints: &BTreeMap<SocketAddr, lb_model::Endpoint>,
 ) -> Option<NodePort> {
     let number = port
         .on_node
@@ -192,7 +192,7 @@ fn on_other_ports(port: &Port, addresses: &Addresses) -> Option<rules::Objection
 }
 
 /// Looks at what a port came to as a whole.
-fn examine(service: &desired::Service, about: &mut About<'_>) {
+fn examine(service: &lb_model::Service, about: &mut About<'_>) {
     let family = |addr: &SocketAddr| Family::of(addr.ip());
     for frontend in service.named() {
         for &endpoint in service.endpoints.keys() {

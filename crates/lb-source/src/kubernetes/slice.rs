@@ -12,9 +12,9 @@ use k8s_openapi::{
     },
     apimachinery::pkg::apis::meta::v1::Time,
 };
+use lb_model::{Condition, Hints};
 
 use super::{Key, Object};
-use lb_node::desired::{Condition, Hints};
 
 /// Ties an EndpointSlice to its Service (discovery/v1, `LabelServiceName`).
 pub(super) const SERVICE_LABEL: &str = "kubernetes.io/service-name";

@@ -12,10 +12,10 @@ mod nearly;
 
 use std::{borrow::Cow, ffi::OsStr, io, path::Path, sync::Arc};
 
-pub(crate) use self::directory::{Directory, IDLE, Touched, UNFINISHED};
+use lb_model::Desired;
 
+pub(crate) use self::directory::{Directory, IDLE, Touched, UNFINISHED};
 use super::{Findings, Origin, Outcome, documents, kubernetes};
-use lb_node::desired::Desired;
 
 /// Reads all manifests in `dir`, or the file that it is.
 pub fn load(dir: &Path) -> Outcome {

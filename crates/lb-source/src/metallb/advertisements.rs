@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube_core::{Selector, SelectorExt};
+use lb_model::{Advertisement, Pool};
 
 use super::{
     Named, selector, selectors,
     types::{L2Advertisement, L2AdvertisementSpec},
 };
 use crate::{About, Findings, rules::Objection};
-use lb_node::desired::{Advertisement, Pool};
 
 /// Reads them.
 pub(super) fn read(

@@ -6,9 +6,9 @@ use k8s_openapi::{
     api::core::v1::Secret,
     apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time},
 };
+use lb_model::Password;
 
 use crate::object::{Key, Object, since};
-use lb_node::desired::Password;
 
 /// The type of such Secrets.
 pub(crate) const TYPE: &str = "kubernetes.io/basic-auth";

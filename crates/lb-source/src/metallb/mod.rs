@@ -1,4 +1,4 @@
-//! MetalLB's kinds → pools and advertisements of [`desired`](lb_node::desired).
+//! MetalLB's kinds → pools and advertisements of [`desired`](lb_model).
 //!
 //! [`types`] and [`bgp`] hold the kinds of `metallb.io` as they are written; [`legacy`] is
 //! the ConfigMap that they replaced, and [`convert`] turns it into them.
@@ -21,6 +21,7 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta},
 };
 use kube_core::Selector;
+use lb_model::{Advertisement, Labels, Pool, RouteAdvertisement, Router};
 
 use self::{
     bgp::{BfdProfile, BgpAdvertisement, BgpPeer, Community},
@@ -32,7 +33,6 @@ use super::{
     object::{Sourced, is_name},
     rules::Objection,
 };
-use lb_node::desired::{Advertisement, Labels, Pool, RouteAdvertisement, Router};
 
 /// MetalLB's annotation of a Service that says which pool its address is of.
 pub const FROM_POOL: &str = "metallb.io/ip-allocated-from-pool";

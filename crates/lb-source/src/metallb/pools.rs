@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use lb_model::{AddressRange, Pool, ServiceAllocation, is_suffix};
+
 use super::{
     Named, range, selectors,
     types::{IpAddressPool, ServiceAllocationSpec},
 };
 use crate::{About, Findings};
-use lb_node::desired::{AddressRange, Pool, ServiceAllocation, is_suffix};
 
 /// Annotations, because MetalLB's schema has no fields for them. Each names an interface.
 const PREFIX_FROM: &str = "naru.dev/prefix-from";

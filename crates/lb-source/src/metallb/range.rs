@@ -3,9 +3,9 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use lb_model::{AddressRange, Family};
 
 use crate::rules::{self, Objection};
-use lb_node::desired::{AddressRange, Family};
 
 /// What no client on a LAN speaks to.
 const UNUSABLE: [(&str, &str); 9] = [

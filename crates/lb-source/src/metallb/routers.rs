@@ -6,6 +6,10 @@ use std::{
     time::Duration,
 };
 
+use lb_model::{
+    Asn, Detection, Password, Pool, RouteAdvertisement, RouteAttributes, RouteCommunity, Router,
+};
+
 use super::{
     NAMESPACE, Named,
     advertisements::chosen,
@@ -17,9 +21,6 @@ use crate::{
     About, Findings,
     object::{Key, Object, Sourced},
     rules::Objection,
-};
-use lb_node::desired::{
-    Asn, Detection, Password, Pool, RouteAdvertisement, RouteAttributes, RouteCommunity, Router,
 };
 
 /// Where routers listen unless said.

@@ -1,5 +1,6 @@
+use lb_model::{Asn, BalancerName, Family, Password, RouteCommunity, TrafficPolicy};
+
 use crate::{Loaded, manifest};
-use lb_node::desired::{Asn, BalancerName, Family, Password, RouteCommunity, TrafficPolicy};
 
 fn read(text: &str) -> Loaded {
     manifest::parse("lan.yaml", text).unwrap_or_else(|error| panic!("{error}"))

@@ -2,7 +2,7 @@
 
 use std::{fs, os::unix::fs::PermissionsExt, path::Path};
 
-use lb_node::desired::{Condition, Endpoint, Frontend};
+use lb_model::{Condition, Endpoint, Frontend};
 use tokio::time::{Instant, sleep};
 
 use super::*;

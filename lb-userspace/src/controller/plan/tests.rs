@@ -1,7 +1,7 @@
 //! What is written, and what is not.
 
 use k8s_openapi::api::core::v1::{ObjectReference, Service};
-use lb_node::desired::Desired;
+use lb_model::Desired;
 use lb_source::{
     Loaded, Origin,
     kubernetes::{self, Known, Objects, Sourced, Terms},

@@ -5,7 +5,7 @@ mod choice;
 mod rules;
 mod stays;
 
-use lb_node::desired::{BalancerName, Desired};
+use lb_model::{BalancerName, Desired};
 use lb_source::manifest;
 
 use super::{Assignment, Authority, Ledger, assign};

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use lb_node::desired::BalancerName;
+use lb_model::BalancerName;
 
 use super::{World, asking, has, name, sharing, tutorial};
 use crate::ipam::{Authority, Ledger, Refusal, usage};
@@ -230,7 +230,7 @@ fn external_and_cluster_ips_and_nodes_addresses_are_not_given_away_and_do_not_di
         !after
             .desired
             .services
-            .contains_key(&lb_node::desired::ServiceName("default/other:80".into()))
+            .contains_key(&lb_model::ServiceName("default/other:80".into()))
     );
 }
 

@@ -12,11 +12,11 @@ use std::{
 };
 
 use lb_common::config::DEFAULT_SEED;
+use lb_model::Desired;
 use lb_node::{
     announce::{self, AnnounceState, AnnounceStatus, Announcer, ClaimCounts, Claims, SkipReason},
     compile::compile,
     datapath::{self, AttachMode, Attachment, Datapath, Lease},
-    desired::Desired,
     net::{Mac, Network, SnatChoice},
 };
 use naru_tests::{

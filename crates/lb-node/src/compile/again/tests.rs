@@ -3,16 +3,14 @@
 use std::sync::Arc;
 
 use lb_common::{Algorithm, Mode, Protocol, maglev};
+use lb_model::{Condition, Endpoint, Hints, Node, NodePort, TrafficPolicy};
 use proptest::prelude::*;
 
 use super::*;
-use crate::{
-    compile::{
-        compile,
-        tests::{apply, named},
-        topology,
-    },
-    desired::{Condition, Endpoint, Hints, Node, NodePort, TrafficPolicy},
+use crate::compile::{
+    compile,
+    tests::{apply, named},
+    topology,
 };
 
 type Pods = BTreeMap<SocketAddr, Endpoint>;
@@ -121,7 +119,7 @@ fn reached(
     [cluster, node_port]: [bool; 2],
     service: Service,
 ) -> Service {
-    let at = |ip: [u8; 4]| desired::Frontend {
+    let at = |ip: [u8; 4]| lb_model::Frontend {
         addr: SocketAddr::from((ip, 80 + u16::from(n))),
         protocol,
     };
@@ -131,7 +129,7 @@ fn reached(
         node_port: node_port.then(|| NodePort {
             port: 30000 + u16::from(n),
             protocol,
-            families: [desired::Family::V4].into(),
+            families: [lb_model::Family::V4].into(),
             left_to_kube_proxy: false,
         }),
         maglev_slots: maglev::LADDER[0],

@@ -3,15 +3,13 @@
 use std::collections::BTreeMap;
 
 use lb_common::{Algorithm, maglev};
+use lb_model::{Endpoint, Family, NodePort, Service, TrafficPolicy};
 use proptest::prelude::*;
 
 use super::*;
-use crate::{
-    compile::{
-        compile,
-        tests::{named, tcp},
-    },
-    desired::{Endpoint, Family, NodePort, Service, TrafficPolicy},
+use crate::compile::{
+    compile,
+    tests::{named, tcp},
 };
 
 /// A Maglev service of nat mode with these frontends and pods; those in 10.0.0.0/24 are here.
@@ -188,7 +186,7 @@ fn round_robin_and_affinity_give_none_and_leave_that_of_another_service() {
 
 #[test]
 fn datagrams_have_none_and_those_to_pods_here_are_recorded() {
-    let udp = |addr: &str| desired::Frontend {
+    let udp = |addr: &str| lb_model::Frontend {
         protocol: Protocol::Udp,
         ..tcp(addr)
     };

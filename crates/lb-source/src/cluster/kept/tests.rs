@@ -323,7 +323,7 @@ fn a_mistake_that_was_always_there_costs_no_more_than_what_it_is_about() {
     });
     kept.services.take(applied(object));
     let desired = outcome(&mut kept).desired;
-    let inside = lb_node::desired::BalancerName("default/inside".to_owned());
+    let inside = lb_model::BalancerName("default/inside".to_owned());
     assert!(!desired.balancers.contains_key(&inside));
     assert_eq!(desired.services.len(), 2);
 }

@@ -21,7 +21,7 @@ fn balanced(class: Option<&str>) -> Told<Service> {
 }
 
 /// What comes of it on these terms: whether it is ours to give an address to, and its port.
-fn on_terms(terms: Terms, class: Option<&str>) -> (bool, Option<lb_node::desired::Service>) {
+fn on_terms(terms: Terms, class: Option<&str>) -> (bool, Option<lb_model::Service>) {
     let mut kept = listed(terms);
     kept.services.take(balanced(class));
     let desired = outcome(&mut kept).desired;

@@ -2,6 +2,7 @@
 //!
 //! Every source (manifests, flags, a config file, a cluster) ends here, and nothing
 //! behind this point knows where a service came from. No I/O, no kernel types.
+#![forbid(unsafe_code)]
 
 mod census;
 mod lan;
