@@ -2,7 +2,7 @@
 //!
 //! Every benchmark names what it compares by [`kind`], repeats by [`rounds`] and ends in a
 //! [`report`].
-#![forbid(unsafe_code)]
+#![deny(unsafe_code)]
 
 mod args;
 mod connect;
@@ -10,6 +10,7 @@ mod failover;
 mod kind;
 mod kubeproxy;
 mod lan;
+mod layout;
 mod maps;
 mod packets;
 mod plot;

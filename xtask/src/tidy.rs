@@ -45,7 +45,10 @@ fn judge(sources: &[Source]) -> Vec<Verdict> {
             && !path.starts_with("crates/lb-node/src/datapath/")
     };
     let safe = |path: &str| agent(path) && path != "crates/lb-source/src/lease.rs";
-    let kernel = |path: &str| path.starts_with("lb-ebpf/") && path != "lb-ebpf/src/packet.rs";
+    let kernel = |path: &str| {
+        (path.starts_with("lb-ebpf/") || path.starts_with("bench/ebpf/"))
+            && path != "lb-ebpf/src/packet.rs"
+    };
     let find = |applies: &dyn Fn(&str) -> bool, breaks: &dyn Fn(&str) -> bool| {
         let chosen = sources.iter().filter(|source| applies(&source.path));
         chosen.flat_map(|source| source.lines(breaks)).collect()

@@ -1,7 +1,7 @@
 //! What is measured, each on a ground of its own.
 
 use anyhow::{Context, Result, ensure};
-use lb_common::{Algorithm, Family, Hook, Mode, bench::Watch};
+use lb_common::{Algorithm, Family, Hook, Mode};
 
 use super::{
     asked,
@@ -12,7 +12,7 @@ use super::{
     node::{Node, Spec},
     reached,
 };
-use crate::{args::Size, kind::Kind, kubeproxy};
+use crate::{args::Size, kind::Kind, kubeproxy, layout::Watch};
 
 /// Which way packets go.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

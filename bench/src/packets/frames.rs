@@ -4,9 +4,10 @@ use std::net::IpAddr;
 
 use anyhow::{Context, Result, ensure};
 use etherparse::PacketBuilder;
-use lb_common::{Family, bench::Plan};
+use lb_common::Family;
 
 use super::net::{BACKENDS, CLIENTS, LINK, MAC, Net, OTHER, PORT, tail, transport, vip};
+use crate::layout::Plan;
 
 /// Bytes of a frame's check sequence, which a card adds.
 const CHECK: usize = 4;

@@ -12,14 +12,14 @@ use aya::{
     maps::{Array, MapData, PerCpuArray, ProgramArray},
     programs::{ProgramFd, SchedClassifier, TestRun, TestRunOptions, Xdp, XdpMode},
 };
-use lb_common::{
-    Family, Hook,
-    bench::{Plan, Seen, Watch},
-};
+use lb_common::{Family, Hook};
 use nix::sys::socket::{setsockopt, sockopt::UdpGsoSegment};
 
 use super::{frames::Frames, net};
-use crate::rounds::quantile;
+use crate::{
+    layout::{Plan, Seen, Watch},
+    rounds::quantile,
+};
 
 static OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/naru-bench-ebpf"));
 

@@ -8,13 +8,11 @@ use std::{
 
 use anyhow::{Context, Result};
 
-use crate::{Built, CHOICE, Toolchain};
+use crate::{Built, CHOICE, GENERATOR, Toolchain};
 
 /// What an object is made of, as seen from the workspace's root.
-const INPUTS: [&str; 5] = [
+const INPUTS: [&str; 3] = [
     "lb-ebpf/src",
-    "lb-ebpf/Cargo.toml",
-    "lb-ebpf/Cargo.lock",
     "crates/lb-common/src",
     "crates/lb-common/Cargo.toml",
 ];
@@ -41,14 +39,21 @@ fn try_embed(object: &str) -> Result<()> {
     let package = dir("CARGO_MANIFEST_DIR")?;
     let root = package.ancestors().find(|dir| dir.join("lb-ebpf").is_dir());
     let root = root.context("no directory above this package contains lb-ebpf")?;
+    let crate_name = if object == GENERATOR {
+        "bench/ebpf"
+    } else {
+        "lb-ebpf"
+    };
+    let crate_dir = root.join(crate_name);
     let out = dir("OUT_DIR")?;
     println!("cargo:rerun-if-env-changed={CHOICE}");
     // A path that does not exist would make cargo run this again every time.
     let inputs = INPUTS.iter().map(|input| root.join(input));
+    let inputs = inputs.chain(["src", "Cargo.toml", "Cargo.lock"].map(|name| crate_dir.join(name)));
     for input in inputs.filter(|input| input.exists()) {
         println!("cargo:rerun-if-changed={}", input.display());
     }
-    let built = Toolchain::find()?.build(&root.join("lb-ebpf"), &shared(&out), object)?;
+    let built = Toolchain::find()?.build(&crate_dir, &shared(&out), object)?;
     let text = match built {
         Built::Program(elf) => {
             let copy = fs::copy(&elf, out.join(object));
@@ -60,7 +65,7 @@ fn try_embed(object: &str) -> Result<()> {
         }
         Built::Broken(errors) => format!(
             "compile_error!({:?});\n/// None.\npub static OBJECT: &[u8] = &[];\n",
-            format!("the kernel part (lb-ebpf) does not compile:\n\n{errors}")
+            format!("the kernel part ({crate_name}) does not compile:\n\n{errors}")
         ),
     };
     let included = out.join("object.rs");

@@ -11,7 +11,6 @@
 
 pub mod addr;
 pub mod backend;
-pub mod bench;
 mod bits;
 pub mod cell;
 pub mod checksum;

@@ -4,7 +4,6 @@ use crate::{
     Addr, AddressUse, Affinity, Backend, Claim, ClaimCount, Client, Device, Direct, Entry,
     Frontend, Hop, HostFlow, NodePortUse, Peer, Primary, Slot, SlotTable, Socket, Stats, Trace,
     Tuple, VerdictCount,
-    bench::{Plan, Seen, Watch},
 };
 
 macro_rules! pod {
@@ -33,10 +32,7 @@ pod!(
     HostFlow,
     NodePortUse,
     Peer,
-    Plan,
     Primary,
-    Seen,
-    Watch,
     Slot,
     SlotTable,
     Socket,

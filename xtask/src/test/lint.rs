@@ -37,7 +37,13 @@ const REST: &[Piece] = &[
     ("format of lb-ebpf", || {
         cargo("fmt", &["--check", "--manifest-path", EBPF])
     }),
-    ("clippy of lb-ebpf", clippy_ebpf),
+    ("format of bench/ebpf", || {
+        cargo(
+            "fmt",
+            &["--check", "--manifest-path", "bench/ebpf/Cargo.toml"],
+        )
+    }),
+    ("clippy of lb-ebpf and bench/ebpf", clippy_ebpf),
     ("documentation", || {
         let mut doc = host::cargo("doc");
         doc.args(["--workspace", "--no-deps"]);
@@ -125,7 +131,9 @@ fn clippy_ebpf() -> Result<Outcome> {
         let reason = format!("{} came without clippy", toolchain.kind);
         return Ok(Outcome::Skipped(reason));
     }
-    toolchain.clippy(&host::root().join("lb-ebpf"), &host::target().join("ebpf"))?;
+    for package in ["lb-ebpf", "bench/ebpf"] {
+        toolchain.clippy(&host::root().join(package), &host::target().join("ebpf"))?;
+    }
     Ok(Outcome::Passed)
 }
 

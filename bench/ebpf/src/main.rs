@@ -9,6 +9,9 @@
 #![no_main]
 #![feature(asm_experimental_arch)]
 
+#[allow(dead_code, reason = "the benchmark on the host uses the rest")]
+mod layout;
+#[path = "../../../lb-ebpf/src/packet.rs"]
 #[expect(dead_code, reason = "the agent's program needs more of it")]
 mod packet;
 
@@ -19,9 +22,11 @@ use aya_ebpf::{
     macros::{btf_map, classifier, xdp},
     programs::{TcContext, XdpContext},
 };
-use lb_common::bench::{Plan, Seen, Watch};
 
-use crate::packet::View;
+use crate::{
+    layout::{Plan, Seen, Watch},
+    packet::View,
+};
 
 /// Ethernet types as they are read from memory.
 const IPV4: u16 = 0x0800_u16.to_be();

@@ -1,0 +1,15 @@
+//! The map values that the benchmark shares with its frame generator in `bench/ebpf`.
+#![allow(unsafe_code, reason = "aya::Pod is an unsafe trait")]
+
+#[path = "../ebpf/src/layout.rs"]
+#[allow(dead_code, unreachable_pub, reason = "the generator compiles it too")]
+mod shared;
+
+pub(crate) use self::shared::{Plan, Seen, Watch};
+
+// SAFETY: `repr(C)` over integers, without padding. Any bit pattern is valid.
+unsafe impl aya::Pod for Plan {}
+// SAFETY: `repr(C)` over integers, without padding. Any bit pattern is valid.
+unsafe impl aya::Pod for Seen {}
+// SAFETY: `repr(C)` over integers, without padding. Any bit pattern is valid.
+unsafe impl aya::Pod for Watch {}
