@@ -6,51 +6,15 @@
 #![feature(asm_experimental_arch, core_intrinsics)]
 #![allow(internal_features)]
 
-mod announce;
-mod atomic;
-mod block;
-mod bypass;
-mod cells;
-mod client;
-mod count;
-mod direct;
-mod emit;
-mod exceptions;
-mod fast;
-mod flow;
-mod fragment;
-mod frame;
-mod guard;
-mod headers;
-mod hops;
-mod host_flow;
-mod icmp;
-mod ingress;
-mod lookup;
+mod conntrack;
+mod forward;
 mod maps;
-mod offload;
 mod packet;
-mod parse;
-mod plain;
-mod plan;
-mod protocol;
-mod record;
-mod refuse;
-mod request;
-mod route;
-mod snat;
+mod pipeline;
+mod respond;
+mod service;
 mod socket;
-mod stage;
-mod steer;
-mod table;
-mod tc;
-mod trace;
-mod transport;
-mod trip;
-mod tunnel;
-mod visitors;
-mod work;
-mod xdp;
+mod support;
 
 use aya_ebpf::{
     EbpfContext,
@@ -62,11 +26,20 @@ use aya_log_ebpf::debug;
 use lb_common::{Addr, Family, Hook, Verdict, verdict::Fate};
 
 use crate::{
-    frame::{Frame, Tag},
-    headers::Headers,
-    tc::TcFrame,
-    work::{Counted, Work},
-    xdp::XdpFrame,
+    packet::{
+        frame::{Frame, Tag},
+        headers::Headers,
+        parse,
+        tc::TcFrame,
+        xdp::XdpFrame,
+    },
+    pipeline::{classify, emit, fast_path, slow_path, stage},
+    respond::{arp_ndp, probe},
+    support::{
+        counters,
+        scratch::{Counted, Work},
+        trace,
+    },
 };
 
 /// On every interface, for what comes in.
@@ -117,7 +90,7 @@ fn naru_tc_ingress(ctx: TcContext) -> i32 {
 fn naru_tc_ingress_ip(ctx: TcContext) -> i32 {
     let frame = TcFrame::<false>::again(TcContext::new(ctx.as_ptr().cast()));
     frame.context().clear_tag(Tag::Inspected);
-    if fast::passes_bare(&ctx) {
+    if fast_path::passes_bare(&ctx) {
         return TcFrame::<false>::PASS;
     }
     let frame = &mut TcFrame::<false>::bare(ctx);
@@ -177,13 +150,13 @@ extern "C" fn naru_tc_restore(raw: *mut __sk_buff) -> i32 {
 #[classifier]
 fn naru_tc_from_pod(ctx: TcContext) -> i32 {
     let frame = &mut TcFrame::<true>::again(ctx);
-    fast::leave(frame).unwrap_or(TcFrame::<true>::PASS)
+    fast_path::leave(frame).unwrap_or(TcFrame::<true>::PASS)
 }
 
 /// The same for what it gets by the stack.
 #[classifier]
 fn naru_tc_to_pod(ctx: TcContext) -> i32 {
-    let _ = fast::delivered(TcFrame::<true>::again(ctx).context());
+    let _ = fast_path::delivered(TcFrame::<true>::again(ctx).context());
     TcFrame::<true>::PASS
 }
 
@@ -203,14 +176,14 @@ fn run<F: Frame>(frame: &mut F) -> i32 {
             };
             if let Ok(headers) = Headers::of(F::HOOK) {
                 log(frame, headers, verdict);
-                count::verdict(F::HOOK, verdict, headers.frame_len());
+                counters::verdict(F::HOOK, verdict, headers.frame_len());
             }
             action
         }
         Err(mut verdict) => {
             let mut action = stop::<F>(verdict);
             if F::HOOK == Hook::Xdp && verdict == Verdict::NotIp {
-                verdict = match announce::arp(frame) {
+                verdict = match arp_ndp::arp(frame) {
                     Ok(()) => {
                         action = frame.send_back();
                         Verdict::ArpAnswered
@@ -222,9 +195,9 @@ fn run<F: Frame>(frame: &mut F) -> i32 {
                 };
             }
             if F::HOOK == Hook::TcEgress && verdict == Verdict::NotIp {
-                action = trip::begin(frame).unwrap_or(action);
+                action = probe::begin(frame).unwrap_or(action);
             }
-            count::verdict(F::HOOK, verdict, len);
+            counters::verdict(F::HOOK, verdict, len);
             action
         }
     }
@@ -258,9 +231,9 @@ fn stop<F: Frame>(verdict: Verdict) -> i32 {
 #[inline(always)]
 fn process<F: Frame>(frame: &mut F, action: &mut i32) -> Result<Verdict, Verdict> {
     let plan = match F::HOOK {
-        Hook::Xdp | Hook::TcIngress => ingress::plan(frame.context())?,
+        Hook::Xdp | Hook::TcIngress => slow_path::plan(frame.context())?,
         Hook::TcEgress => {
-            lookup::egress(frame.context(), Headers::of(F::HOOK)?, Work::of(F::HOOK)?)?
+            classify::egress(frame.context(), Headers::of(F::HOOK)?, Work::of(F::HOOK)?)?
         }
     };
     emit::emit(frame, plan, action)

@@ -23,9 +23,9 @@ const NO_PREALLOC: usize = 1;
 /// `BPF_F_MMAPABLE`: the agent stores single words in place.
 const MMAPABLE: usize = 1 << 10;
 
-/// `N` entries in one value, see [`crate::block`].
+/// `N` entries in one value, see [`crate::support::block`].
 pub type Block<T, const N: usize> = Array<[T; N], 1, MMAPABLE>;
-/// Buckets of cells, see [`crate::cells`].
+/// Buckets of cells, see [`crate::conntrack::table`].
 pub type Cells<B> = Array<B, DEFAULT_BUCKETS, MMAPABLE>;
 
 #[btf_map]
@@ -68,10 +68,10 @@ pub static BACKENDS: Array<Backend, MAX_BACKENDS, MMAPABLE> = Array::new();
 #[btf_map]
 pub static PRIMARIES: HashMap<Frontend, Primary, MAX_PRIMARIES, NO_PREALLOC> = HashMap::new();
 /// Connections to local backends that bypass all frontends, as the backend's packets are, see
-/// [`crate::bypass`].
+/// [`crate::conntrack::pod_ip`].
 #[btf_map]
 pub static DIRECT: LruHashMap<Tuple, Direct, MAX_DIRECT> = LruHashMap::new();
-/// Connections of the stack that use an address of Naru's, see [`crate::host_flow`].
+/// Connections of the stack that use an address of Naru's, see [`crate::conntrack::host_flow`].
 #[btf_map]
 pub static HOST_FLOWS: LruHashMap<Tuple, HostFlow, MAX_HOST_FLOWS> = LruHashMap::new();
 /// The source port on the wire of each translated host flow, by the tuple that the stack sends.
@@ -84,7 +84,7 @@ pub static ADOPTIONS: Array<u64, 1, MMAPABLE> = Array::new();
 #[btf_map]
 pub static PORT_CURSORS: Array<u64, MAX_BACKENDS> = Array::new();
 /// Clients that have come by a frontend to a local backend, by a hash of their address, see
-/// [`crate::visitors`].
+/// [`crate::conntrack::vip_clients`].
 #[btf_map]
 pub static VISITORS: Block<u32, MAX_VISITORS> = Block::new();
 /// The interfaces that the programs are attached to, by index.
@@ -109,7 +109,7 @@ pub static CLIENT_HOPS: Block<ClientHop, { hop::CLIENT_HOPS }> = Block::new();
 /// The agent's count of what might have changed in both.
 #[btf_map]
 pub static EPOCH: Array<u64, 1, MMAPABLE> = Array::new();
-/// How flows of local backends left the stack, see [`crate::offload`].
+/// How flows of local backends left the stack, see [`crate::forward::offload`].
 #[btf_map]
 pub static OFFLOADS: Block<Offload, { offload::LEN }> = Block::new();
 /// Interfaces of pods that have these programs: without any, no packet goes past the stack.
@@ -137,7 +137,7 @@ pub static CLAIMS: HashMap<Claim, ClaimCount, MAX_CLAIMS, NO_PREALLOC> = HashMap
 #[btf_map]
 pub static FORMERS: HashMap<Addr, Addr, MAX_FORMERS, NO_PREALLOC> = HashMap::new();
 /// Addresses of other nodes that run Naru → the address of this node that they know, see
-/// [`crate::tunnel`].
+/// [`crate::forward::gue`].
 #[btf_map]
 pub static PEERS: HashMap<Addr, Addr, MAX_PEERS, NO_PREALLOC> = HashMap::new();
 /// Until when, in nanoseconds of the clock that also runs while the machine sleeps.
@@ -155,7 +155,7 @@ pub static REPLIES: Cells<ReplyBucket> = Cells::new();
 /// Under which tuples stand where they do in both: a random number, drawn with the maps.
 #[btf_map]
 pub static SECRET: Array<u64, 1, MMAPABLE> = Array::new();
-/// Ports of fragmented packets by [`crate::headers::Headers::fragment_key`]: source in
+/// Ports of fragmented packets by [`crate::packet::headers::Headers::fragment_key`]: source in
 /// bits 0–15, destination in 16–31, the last tick that counts in 32–63.
 #[btf_map]
 pub static FRAGMENTS: LruHashMap<Tuple, u64, MAX_FRAGMENTED> = LruHashMap::new();
@@ -169,7 +169,7 @@ pub static BACKEND_STATS: PerCpuArray<Stats, MAX_BACKENDS> = PerCpuArray::new();
 /// jiffy in which it did.
 #[btf_map]
 pub static CLOCK: PerCpuArray<u64, 1> = PerCpuArray::new();
-/// Answers of each [`crate::count::Answer`] sent in the tick that the upper half names, on this CPU.
+/// Answers of each [`crate::support::counters::Answer`] sent in the tick that the upper half names, on this CPU.
 #[btf_map]
 pub static REFUSALS: PerCpuArray<u64, 2> = PerCpuArray::new();
 #[btf_map]

@@ -47,7 +47,7 @@ fn judge(sources: &[Source]) -> Vec<Verdict> {
     let safe = |path: &str| agent(path) && path != "crates/lb-source/src/lease.rs";
     let kernel = |path: &str| {
         (path.starts_with("lb-ebpf/") || path.starts_with("bench/ebpf/"))
-            && path != "lb-ebpf/src/packet.rs"
+            && path != "lb-ebpf/src/packet/view.rs"
     };
     let find = |applies: &dyn Fn(&str) -> bool, breaks: &dyn Fn(&str) -> bool| {
         let chosen = sources.iter().filter(|source| applies(&source.path));
@@ -67,7 +67,7 @@ fn judge(sources: &[Source]) -> Vec<Verdict> {
             find(&safe, &|code| has_word(code, "unsafe")),
         ),
         (
-            "only lb-ebpf/src/packet.rs makes pointers of packet addresses",
+            "only lb-ebpf/src/packet/view.rs makes pointers of packet addresses",
             find(&kernel, &|code| {
                 CASTS.iter().any(|cast| code.contains(cast))
             }),
@@ -181,9 +181,9 @@ mod tests {
             ("crates/lb-node/src/datapath/load.rs", unsafe_aya, &[]),
             ("tests/lab/src/main.rs", unsafe_aya, &[]),
             ("lb-userspace/src/main.rs", harmless, &[]),
-            ("lb-ebpf/src/parse.rs", pointer, &[2]),
-            ("lb-ebpf/src/packet.rs", pointer, &[]),
-            ("lb-ebpf/src/xdp.rs", handed_on, &[]),
+            ("lb-ebpf/src/packet/parse.rs", pointer, &[2]),
+            ("lb-ebpf/src/packet/view.rs", pointer, &[]),
+            ("lb-ebpf/src/packet/xdp.rs", handed_on, &[]),
             ("tests/lab/src/net.rs", unwraps, &[3]),
             ("tests/lab/src/net.rs", &tests_unwrap, &[]),
             ("tests/tests/lan.rs", unwraps, &[]),

@@ -11,7 +11,7 @@
 
 #[allow(dead_code, reason = "the benchmark on the host uses the rest")]
 mod layout;
-#[path = "../../../lb-ebpf/src/packet.rs"]
+#[path = "../../../lb-ebpf/src/packet/view.rs"]
 #[expect(dead_code, reason = "the agent's program needs more of it")]
 mod packet;
 

@@ -6,7 +6,7 @@ use etherparse::{TcpHeader, TransportSlice};
 use lb_common::{Family, flow::tcp_flag};
 
 use crate::{
-    headers::{Fragment, Headers},
+    packet::headers::{Fragment, Headers},
     wire::{get16, get32},
     witness::Packet,
 };

@@ -1,4 +1,4 @@
-//! Atomic operations on the host: what `lb-ebpf/src/atomic.rs` is to the kernel program.
+//! Atomic operations on the host: what `lb-ebpf/src/support/atomic.rs` is to the kernel program.
 
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 

@@ -2,7 +2,7 @@
 //!
 //! The sources of `lb-ebpf` are compiled as they stand. What they ask of aya and of the
 //! kernel comes from [`machine`], a kernel with nothing in its maps: parsing, rewriting
-//! and answering look nothing up. `packet.rs` alone is another one here, since reading
+//! and answering look nothing up. `view.rs` alone is another one here, since reading
 //! packets safely is the verifier's business there and bounds checks' here; and `atomic.rs`, as
 //! the intrinsics that it needs are not stable.
 
@@ -16,8 +16,7 @@ extern crate self as aya_ebpf;
 
 /// Modules of the kernel part, which name each other from the root of their crate.
 macro_rules! kernel {
-    ($($name:ident = $path:literal)*) => {$(
-        #[path = $path]
+    ($($module:item)*) => {$(
         #[allow(
             clippy::all,
             dead_code,
@@ -25,48 +24,51 @@ macro_rules! kernel {
             unused_imports,
             unused_qualifications
         )]
-        mod $name;
+        $module
     )*};
 }
 
 kernel! {
-    announce = "../../../lb-ebpf/src/announce.rs"
-    block = "../../../lb-ebpf/src/block.rs"
-    bypass = "../../../lb-ebpf/src/bypass.rs"
-    cells = "../../../lb-ebpf/src/cells.rs"
-    client = "../../../lb-ebpf/src/client.rs"
-    count = "../../../lb-ebpf/src/count.rs"
-    direct = "../../../lb-ebpf/src/direct.rs"
-    exceptions = "../../../lb-ebpf/src/exceptions.rs"
-    fast = "../../../lb-ebpf/src/fast.rs"
-    flow = "../../../lb-ebpf/src/flow.rs"
-    fragment = "../../../lb-ebpf/src/fragment.rs"
-    frame = "../../../lb-ebpf/src/frame.rs"
-    headers = "../../../lb-ebpf/src/headers.rs"
-    hops = "../../../lb-ebpf/src/hops.rs"
-    host_flow = "../../../lb-ebpf/src/host_flow.rs"
-    icmp = "../../../lb-ebpf/src/icmp.rs"
-    lookup = "../../../lb-ebpf/src/lookup.rs"
-    maps = "../../../lb-ebpf/src/maps.rs"
-    offload = "../../../lb-ebpf/src/offload.rs"
-    parse = "../../../lb-ebpf/src/parse.rs"
-    plain = "../../../lb-ebpf/src/plain.rs"
-    plan = "../../../lb-ebpf/src/plan.rs"
-    protocol = "../../../lb-ebpf/src/protocol.rs"
-    record = "../../../lb-ebpf/src/record.rs"
-    refuse = "../../../lb-ebpf/src/refuse.rs"
-    request = "../../../lb-ebpf/src/request.rs"
-    route = "../../../lb-ebpf/src/route.rs"
-    snat = "../../../lb-ebpf/src/snat.rs"
-    table = "../../../lb-ebpf/src/table.rs"
-    tc = "../../../lb-ebpf/src/tc.rs"
-    trace = "../../../lb-ebpf/src/trace.rs"
-    transport = "../../../lb-ebpf/src/transport.rs"
-    trip = "../../../lb-ebpf/src/trip.rs"
-    visitors = "../../../lb-ebpf/src/visitors.rs"
-    tunnel = "../../../lb-ebpf/src/tunnel.rs"
-    work = "../../../lb-ebpf/src/work.rs"
-    xdp = "../../../lb-ebpf/src/xdp.rs"
+    #[path = "../../../lb-ebpf/src/conntrack/mod.rs"]
+    mod conntrack;
+    #[path = "../../../lb-ebpf/src/forward/mod.rs"]
+    mod forward;
+    #[path = "../../../lb-ebpf/src/maps.rs"]
+    mod maps;
+    #[path = "../../../lb-ebpf/src/respond/mod.rs"]
+    mod respond;
+    #[path = "../../../lb-ebpf/src/service/mod.rs"]
+    mod service;
+
+    #[path = "../../../lb-ebpf/src/packet"]
+    mod packet {
+        pub mod frame;
+        pub mod headers;
+        pub mod parse;
+        pub mod protocol;
+        pub mod simple;
+        pub mod tc;
+        pub mod transport;
+        pub mod xdp;
+        pub(crate) use crate::view;
+    }
+
+    #[path = "../../../lb-ebpf/src/pipeline"]
+    mod pipeline {
+        pub mod classify;
+        pub mod fast_path;
+        pub mod pod_ip_ingress;
+    }
+
+    #[path = "../../../lb-ebpf/src/support"]
+    mod support {
+        pub mod block;
+        pub mod counters;
+        pub mod plan;
+        pub mod scratch;
+        pub mod trace;
+        pub(crate) use crate::atomic;
+    }
 }
 
 /// Plain arithmetic of checksums, which the model has for the same reason.
@@ -79,10 +81,10 @@ mod atomic;
 mod control;
 mod machine;
 mod manifests;
-mod packet;
 mod properties;
 mod questions;
 mod sums;
+mod view;
 mod witness;
 
 pub(crate) use machine::{EbpfContext, Global, btf_maps, helpers, macros, programs};

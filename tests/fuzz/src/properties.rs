@@ -4,17 +4,20 @@ use lb_common::{Addr, Family, Port, Protocol, Tuple, Verdict};
 
 use crate::{
     answer,
-    frame::Frame,
-    headers::{Fragment, Headers, Payload},
-    icmp,
     machine::{self, programs},
-    parse, questions, refuse,
+    packet::{
+        frame::Frame,
+        headers::{Fragment, Headers, Payload},
+        parse,
+        tc::TcFrame,
+        xdp::XdpFrame,
+    },
+    questions,
+    respond::{icmp, refuse},
     sums::{self, Sum},
-    tc::TcFrame,
+    support::scratch::Work,
     wire::{address_offsets, put_ip},
     witness,
-    work::Work,
-    xdp::XdpFrame,
 };
 
 /// Bytes before the frame in the input of a run.

@@ -6,13 +6,10 @@ use etherparse::{
 use lb_common::Hook;
 
 use crate::{
-    announce,
-    frame::Frame,
-    headers::Headers,
     machine::{self, programs},
-    parse,
-    work::Work,
-    xdp::XdpFrame,
+    packet::{frame::Frame, headers::Headers, parse, xdp::XdpFrame},
+    respond::arp_ndp,
+    support::scratch::Work,
 };
 
 /// The link address that is asked for.
@@ -41,11 +38,11 @@ fn arp(asked: &[u8]) {
     let Ok(work) = Work::of(Hook::Xdp) else {
         return;
     };
-    if announce::asks_by_arp(frame.context().view, work).is_none() {
+    if arp_ndp::asks_by_arp(frame.context().view, work).is_none() {
         return;
     }
     work.link[1] = MAC;
-    assert_eq!(announce::reply(&mut frame, work), Ok(()));
+    assert_eq!(arp_ndp::reply(&mut frame, work), Ok(()));
     let mut expected = asked.to_vec();
     let (sender, sender_ip) = (&asked[22..28], &asked[28..32]);
     let target_ip = &asked[38..42];
@@ -70,12 +67,12 @@ fn ndp(asked: &[u8]) {
         return;
     };
     if parse::parse(frame.context(), headers).is_err()
-        || !announce::solicits(frame.context().view, headers, work)
+        || !arp_ndp::solicits(frame.context().view, headers, work)
     {
         return;
     }
     work.link[1] = MAC;
-    assert_eq!(announce::advertise(&mut frame, work), Ok(()));
+    assert_eq!(arp_ndp::advertise(&mut frame, work), Ok(()));
     let answer = host.bytes();
 
     let question = ip(asked);

@@ -8,7 +8,7 @@ use std::{iter, ops::Range};
 use lb_common::{Family, Protocol};
 
 use crate::{
-    headers::{Fragment, Headers, Payload},
+    packet::headers::{Fragment, Headers, Payload},
     wire::{checksum, get16, put16, sum},
 };
 

@@ -6,7 +6,7 @@ use etherparse::{
     IpNumber, LinkExtSlice, NetSlice, SlicedPacket, TransportSlice, checksum::Sum16BitWords,
 };
 
-use crate::headers::Headers;
+use crate::packet::headers::Headers;
 
 /// A frame as etherparse reads it.
 pub(crate) struct Packet<'a> {

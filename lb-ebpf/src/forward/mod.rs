@@ -1,0 +1,6 @@
+//! Forwarding: FIB lookups and their cache, GUE encapsulation, and the bypass of the host stack.
+
+pub mod fib;
+pub mod gue;
+pub mod next_hop_cache;
+pub mod offload;

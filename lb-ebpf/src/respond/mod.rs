@@ -1,0 +1,6 @@
+//! Packets that the program generates or translates itself: ARP, NDP, ICMP, TCP resets and path probes.
+
+pub mod arp_ndp;
+pub mod icmp;
+pub mod probe;
+pub mod refuse;

@@ -1,0 +1,5 @@
+//! Backend selection: slot tables, session affinity, source ranges, and the creation of flows.
+
+pub mod affinity;
+pub mod new_flow;
+pub mod slots;
