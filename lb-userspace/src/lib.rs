@@ -5,21 +5,16 @@
 #![deny(unsafe_code)]
 
 pub mod agent;
-mod answers;
-pub mod bfd;
 pub mod bgp;
 pub mod cli;
-pub mod cluster_status;
 pub mod control;
 pub mod controller;
 pub mod election;
 pub mod health;
-mod http;
 mod install;
 pub mod ipam;
+pub mod k8s;
 pub mod kube_proxy;
 pub mod membership;
-pub mod metrics;
-mod picture;
-mod priority;
-mod status_page;
+pub mod observe;
+mod thread_priority;

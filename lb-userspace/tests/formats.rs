@@ -9,7 +9,7 @@ use lb_model::Learned;
 use naru::{
     cli::Cli,
     control::{Reply, Request, server::Call},
-    metrics::{self, AgentPage, ControllerPage},
+    observe::metrics::{self, AgentPage, ControllerPage},
 };
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;

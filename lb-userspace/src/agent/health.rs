@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, path::Path, time::Instant};
 
 use lb_model::Desired;
 
-use super::memory::{Memory, Remembered};
+use super::persist::{Memory, Remembered};
 use crate::health::{Checker, Ledger, Observation};
 
 /// The checks, and what they have found.

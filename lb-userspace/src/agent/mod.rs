@@ -3,44 +3,21 @@
 //! One task owns all state and does one thing after the other: [`run`] has the loop. Beside it a thread
 //! of gossip renews the lease of claims, and a sweeper takes flows that are over out of their table.
 
-mod acd;
-mod addresses;
-mod attach;
-mod attach_mode;
-mod backend_routes;
-mod claim;
-mod cluster;
-mod discovery;
+mod address;
+mod apply;
 mod drain;
 mod health;
-mod health_ports;
-mod healthz;
-mod hook;
-mod in_force;
-mod interfaces;
-mod leases;
-mod links;
-mod memory;
-mod owner;
-mod ownership;
-mod peers;
-mod pods;
-mod prefixes;
+mod host;
+mod monitor;
+mod peer;
+mod persist;
 mod preflight;
-mod probes;
-mod proofs;
 mod reconcile;
 mod report;
-mod routers;
+mod selftest;
+mod source;
 mod state;
-mod stranded;
-mod survey;
-mod travel;
-mod trips;
-mod trouble;
-mod unannounced;
-mod wanted;
-mod warnings;
+mod vip;
 
 use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
@@ -59,14 +36,16 @@ use tokio::{
     time::{Instant, MissedTickBehavior, interval, sleep, sleep_until},
 };
 
-pub use self::{cluster::Gossip, interfaces::Interfaces, memory::DEFAULT_STATE_DIR};
-use self::{memory::Memory, state::State};
+pub use self::{host::interfaces::Interfaces, peer::members::Gossip, persist::DEFAULT_STATE_DIR};
+use self::{persist::Memory, state::State};
 use crate::{
     control::server::{MAX_CLIENTS, RunDir},
     health::Checker,
     membership::Membership,
-    metrics::{self, AgentPage},
-    status_page::StatusPage,
+    observe::{
+        metrics::{self, AgentPage},
+        status_page::StatusPage,
+    },
 };
 
 /// How often flows that are over are removed from the table.

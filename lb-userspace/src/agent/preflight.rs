@@ -11,11 +11,10 @@ use lb_source::{Outcome, Rejected};
 use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
 use tokio::net::TcpListener;
 
-use super::{Options, interfaces};
+use super::{Options, host::interfaces};
 use crate::{
-    http,
     membership::{self, Key},
-    metrics,
+    observe::{http, metrics},
 };
 
 /// What the checks have opened and read.

@@ -1,5 +1,5 @@
 //! All that the agent knows, in parts. A part knows its own matter and those that its methods are
-//! given; what takes several of them stands in [`super::reconcile`] and [`super::claim`].
+//! given; what takes several of them stands in [`super::reconcile`] and [`super::report`].
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -13,12 +13,22 @@ use lb_node::{
 use lb_source::Source;
 
 use super::{
-    Options, acd::Acd, addresses::Addresses, cluster::Cluster, health::Health,
-    health_ports::HealthPorts, healthz::Healthz, hook::Hook, in_force::InForce, leases::Leases,
-    links::Links, memory::Memory, ownership::Ownership, peers::Peers, pods::Pods, probes::Probes,
-    routers::Routers, survey::Survey, trips::Trips, wanted::Wanted, warnings::Warnings,
+    Options,
+    address::{assign::Addresses, dhcp::Leases},
+    apply::InForce,
+    health::Health,
+    host::{links::Links, netlink_cache::Survey, pods::Pods},
+    monitor::{
+        health_node_port::Probes, health_ports::HealthPorts, healthz::Healthz, notify::Hook,
+        warnings::Warnings,
+    },
+    peer::{members::Cluster, reachability::Peers},
+    persist::Memory,
+    selftest::path_probe::Trips,
+    source::Wanted,
+    vip::{bgp::Routers, conflicts::Acd, election_state::Ownership},
 };
-use crate::{cluster_status::StatusWriter, health::Checker};
+use crate::{health::Checker, k8s::status::StatusWriter};
 
 /// The agent's state, in the order of the pipeline.
 pub(super) struct State {

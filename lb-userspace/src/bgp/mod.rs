@@ -4,6 +4,7 @@
 //! Messages are `netgauze-bgp-pkt`'s. The speaker of the same project hears routes but has no way to
 //! tell any from outside, so the few states of an active session are here.
 
+pub mod bfd;
 mod count;
 mod message;
 mod neighbour;
@@ -22,8 +23,8 @@ use lb_model::{RouteAttributes, Router};
 use serde::{Deserialize, Serialize};
 use tokio::{sync::watch, task::JoinHandle, time::timeout};
 
+use self::bfd::{DetectionStatus, Detector};
 pub use self::count::MessageCounts;
-use crate::bfd::{self, DetectionStatus, Detector};
 
 /// How long sessions may take to end.
 const FAREWELL: Duration = Duration::from_secs(1);

@@ -25,12 +25,13 @@ use tokio::{
 };
 
 use super::{
-    Orders, State, lock,
+    Orders, State,
+    bfd::{Detector, Hops, Peer, Watch},
+    lock,
     message::{self, Terms},
     neighbour,
     signature::sign,
 };
-use crate::bfd::{Detector, Hops, Peer, Watch};
 
 /// How long a router may take to answer before a session has begun.
 const PATIENCE: Duration = Duration::from_secs(10);

@@ -18,7 +18,7 @@ use clap_complete::{
 use super::Cli;
 use crate::{
     control::{Reply, Request, client},
-    picture::words::counted,
+    observe::dashboard::words::counted,
 };
 
 /// The variable by which the scripts ask.

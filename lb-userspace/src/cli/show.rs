@@ -13,7 +13,7 @@ use crate::{
         Traffic,
     },
     ipam::{Count, PoolUse},
-    picture::words::{counted, source_state, span},
+    observe::dashboard::words::{counted, source_state, span},
 };
 
 /// Prints a reply.

@@ -14,8 +14,8 @@ use lb_source::{
 
 use super::write::AT_ONCE;
 use crate::{
-    answers::{is_conflict, is_gone},
     ipam::Assignment,
+    k8s::errors::{is_conflict, is_gone},
 };
 
 /// Updates each status that is out of date. Returns the failures.

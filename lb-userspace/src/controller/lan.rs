@@ -7,9 +7,9 @@ use lb_model::Learned;
 use lb_source::{cluster::causes, metallb::types::ServiceL2Status};
 use tokio::time::{Instant, timeout};
 
-use crate::{
-    answers::{is_gone, is_refused},
-    cluster_status::{self, UNUSABLE},
+use crate::k8s::{
+    errors::{is_gone, is_refused},
+    status::{self, UNUSABLE},
 };
 
 /// How often agents' findings are asked for, and how long an answer may take: pods come and go far more
@@ -56,8 +56,8 @@ impl Lan {
             Ok(objects) => {
                 let said = || objects.items.iter().map(|it| &it.metadata);
                 self.findings = Findings {
-                    unusable: said().filter_map(cluster_status::unusable).collect(),
-                    learned: said().find_map(cluster_status::learned).unwrap_or_default(),
+                    unusable: said().filter_map(status::unusable).collect(),
+                    learned: said().find_map(status::learned).unwrap_or_default(),
                 };
                 None
             }

@@ -20,7 +20,7 @@ use tokio::{
     time::{Instant, sleep, sleep_until, timeout},
 };
 
-use crate::answers::is_conflict;
+use crate::k8s::errors::is_conflict;
 
 /// A holder that was silent for so long holds it no more.
 const DURATION: Duration = Duration::from_secs(15);

@@ -44,7 +44,7 @@ use self::{
 };
 use crate::{
     ipam::{self, Authority, Ledger, Refusal},
-    metrics::{self, ControllerPage},
+    observe::metrics::{self, ControllerPage},
 };
 
 /// The name of the Lease.

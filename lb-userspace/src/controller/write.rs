@@ -11,7 +11,7 @@ use lb_source::{cluster::causes, metallb::types::IpAddressPool};
 use serde::de::DeserializeOwned;
 
 use super::plan::{Event, Write};
-use crate::answers::{is_conflict, is_gone, is_refused};
+use crate::k8s::errors::{is_conflict, is_gone, is_refused};
 
 /// Bytes of what an event may say; the API server refuses a longer one.
 const MOST_SAID: usize = 1024;

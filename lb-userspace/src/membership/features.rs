@@ -2,7 +2,7 @@
 //!
 //! Every node announces the features it supports, one gossip key each. A node uses a feature
 //! towards a peer only after that peer has announced it, so releases can be mixed in one group.
-//! To add one, add a variant to [`Feature`], and check it in `agent/peers.rs`.
+//! To add one, add a variant to [`Feature`], and check it in `agent/peer/reachability.rs`.
 
 use std::collections::BTreeSet;
 

@@ -126,7 +126,7 @@ pub(super) fn spawn(
     let thread = thread::Builder::new().name("gossip".to_owned());
     // All of it on that thread: the caller's may belong to a runtime, which cannot wait for another.
     let thread = thread.spawn(move || {
-        crate::priority::raise();
+        crate::thread_priority::raise();
         let chat = match runtime.block_on(spawn_chitchat(config, Vec::new(), &transport)) {
             Ok(chat) => chat,
             Err(error) => return drop(opened.send(Err(format!("{error:#}")))),

@@ -10,7 +10,7 @@ use lb_source::kubernetes::ANNOTATIONS;
 use naru::{
     cli::Cli,
     control::{Reply, Request, server::Call},
-    metrics::{self, AgentPage, ControllerPage},
+    observe::metrics::{self, AgentPage, ControllerPage},
 };
 use serde_json::{from_value, json};
 use tokio::sync::mpsc;

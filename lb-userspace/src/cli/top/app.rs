@@ -9,7 +9,7 @@ use std::{
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 
 use super::{sample::News, sheet::Sheet, views::View};
-use crate::{control::Owner, picture::Picture};
+use crate::{control::Owner, observe::dashboard::Picture};
 
 /// The column that a view is sorted by.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

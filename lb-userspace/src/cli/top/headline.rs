@@ -1,6 +1,6 @@
 //! What stands above all views.
 
-use crate::picture::{
+use crate::observe::dashboard::{
     Picture, Rates,
     words::{short, source_state, span},
 };

@@ -33,7 +33,7 @@ use self::{
     views::View,
 };
 use super::{Cli, table};
-use crate::picture::Picture;
+use crate::observe::dashboard::Picture;
 
 /// How long a key is waited for before looking whether there are news.
 const TICK: Duration = Duration::from_millis(100);

@@ -12,7 +12,7 @@ use crate::{
         Owner, Reply, Request,
         client::{self, ClientError},
     },
-    picture::{STRANGE, Sample, Timed},
+    observe::dashboard::{STRANGE, Sample, Timed},
 };
 
 /// How much longer than its answers took an agent is left alone, so that a terminal takes

@@ -2,7 +2,7 @@
 
 use std::{cmp::Ordering, fmt, net::IpAddr};
 
-use crate::picture::words::{short, span};
+use crate::observe::dashboard::words::{short, span};
 
 /// Narrower than so no text is cut while there are columns to leave out instead.
 const COMFORT: usize = 19;

@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     control::Owner,
-    picture::{Picture, Sample, Timed},
+    observe::dashboard::{Picture, Sample, Timed},
 };
 
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -13,7 +13,7 @@ use super::sheet::{Cell, Column, Mood, Row, Sheet};
 use crate::{
     cli::{elected, show},
     control::{Backend, Owner, Service},
-    picture::{Held, Picture, Rates, addresses, key, verdict},
+    observe::dashboard::{Held, Picture, Rates, addresses, key, verdict},
 };
 
 /// What is looked at.

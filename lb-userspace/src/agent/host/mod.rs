@@ -1,0 +1,10 @@
+//! This node's network: its interfaces, its routes, the pods' veth pairs, and its sockets.
+
+pub(super) mod attach_mode;
+pub(super) mod backend_routes;
+pub(super) mod discovery;
+pub(super) mod interfaces;
+pub(super) mod links;
+pub(super) mod netlink_cache;
+pub(super) mod pods;
+pub(super) mod stale_sockets;

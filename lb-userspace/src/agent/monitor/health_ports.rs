@@ -1,0 +1,39 @@
+//! Opens the listeners of port 10256 and of the health check node ports.
+//!
+//! kube-proxy binds these ports as soon as it starts, and does not retry a health check node port
+//! until the Service changes. With `--replace-kube-proxy=auto` the agent therefore never binds them:
+//! a socket lookup program steers their connections to listeners on other ports.
+
+use std::{io, net::SocketAddr};
+
+use lb_node::datapath::{Datapath, Steering};
+use tokio::net::TcpListener;
+
+use crate::kube_proxy::{Handle, Mode};
+
+#[derive(Clone)]
+pub(crate) struct HealthPorts(Option<Steering>);
+
+impl HealthPorts {
+    pub(crate) fn new(kube_proxy: Option<&Handle>, datapath: &mut Datapath) -> Self {
+        if kube_proxy.is_none_or(|handle| handle.status.borrow().mode != Mode::Auto) {
+            return Self(None);
+        }
+        let steering = datapath.attach_steering().inspect_err(|error| {
+            tracing::warn!(
+                "{error}; the agent binds kube-proxy's health ports instead; if kube-proxy \
+                 returns, restart it once Naru has released them"
+            );
+        });
+        Self(steering.ok())
+    }
+
+    pub(crate) fn listen(&self, address: SocketAddr) -> io::Result<TcpListener> {
+        let listener = match &self.0 {
+            Some(steering) => steering.listen(address)?,
+            None => std::net::TcpListener::bind(address)?,
+        };
+        listener.set_nonblocking(true)?;
+        TcpListener::from_std(listener)
+    }
+}

@@ -1,0 +1,7 @@
+//! Signals for operators and external load balancers: warnings, the notify program, and health ports.
+
+pub(super) mod health_node_port;
+pub(super) mod health_ports;
+pub(super) mod healthz;
+pub(super) mod notify;
+pub(super) mod warnings;
