@@ -68,6 +68,29 @@ fn outcome(number: u32) -> Result<Plan, Verdict> {
     Ok(step.with(verdict))
 }
 
+/// The encoded success of a stage that returns no plan. No verdict has this number.
+const SUCCESS: u32 = Verdict::COUNT as u32;
+
+/// Encodes the result of a stage that returns no plan: [`SUCCESS`], or the number of the verdict.
+#[inline(always)]
+fn encode_status(result: Result<(), Verdict>) -> u32 {
+    match result {
+        Ok(()) => SUCCESS,
+        Err(verdict) => verdict as u32,
+    }
+}
+
+/// Decodes the result of [`encode_status`].
+#[inline(always)]
+fn decode_status(encoded: u32) -> Result<(), Verdict> {
+    match encoded {
+        SUCCESS => Ok(()),
+        // SAFETY: the verdicts are numbered from 0 to `SUCCESS - 1`.
+        0..SUCCESS => Err(unsafe { core::mem::transmute::<u8, Verdict>(encoded as u8) }),
+        _ => Err(Verdict::EmitFailed),
+    }
+}
+
 /// A pointer to the context that counts as used: the compiler passes no argument that is not,
 /// and the verifier wants it.
 #[inline(always)]
@@ -81,12 +104,19 @@ fn used<T>(raw: *mut T) -> *mut T {
 /// Defines a stage for both kinds of programs, and how it is called. It must use all of its
 /// further arguments.
 macro_rules! stage {
-    ($(#[$doc:meta])* $name:ident = $xdp:ident, $tc:ident,
+    ($(#[$doc:meta])* $name:ident = $($rest:tt)*) => {
+        stage! { $(#[$doc])* $name -> Plan, number, outcome, $($rest)* }
+    };
+    // A stage that decides nothing: it succeeds, or stops the packet with a verdict.
+    ($(#[$doc:meta])* $name:ident -> () = $($rest:tt)*) => {
+        stage! { $(#[$doc])* $name -> (), encode_status, decode_status, $($rest)* }
+    };
+    ($(#[$doc:meta])* $name:ident -> $output:ty, $encode:ident, $decode:ident, $xdp:ident, $tc:ident,
      |$frame:ident, $headers:ident, $work:ident $(, $argument:ident)*| $body:expr) => {
         $(#[$doc])*
         #[inline(always)]
-        pub fn $name(ctx: Context<'_> $(, $argument: u32)*) -> Result<Plan, Verdict> {
-            outcome(match ctx.hook {
+        pub fn $name(ctx: Context<'_> $(, $argument: u32)*) -> Result<$output, Verdict> {
+            $decode(match ctx.hook {
                 Hook::Xdp => $xdp(ctx.raw.cast() $(, $argument)*),
                 Hook::TcIngress | Hook::TcEgress => $tc(ctx.raw.cast() $(, $argument)*),
             })
@@ -97,9 +127,9 @@ macro_rules! stage {
         extern "C" fn $xdp(raw: *mut xdp_md $(, $argument: u32)*) -> u32 {
             let $frame = &mut XdpFrame::new(XdpContext::new(used(raw)));
             let (Ok($headers), Ok($work)) = (Headers::of(Hook::Xdp), Work::of(Hook::Xdp)) else {
-                return STOPPED << 8 | Verdict::EmitFailed as u32;
+                return $encode(Err(Verdict::EmitFailed));
             };
-            number($body)
+            $encode($body)
         }
 
         #[unsafe(no_mangle)]
@@ -108,9 +138,9 @@ macro_rules! stage {
             const HOOK: Hook = Hook::TcIngress;
             let $frame = &mut TcFrame::<false>::again(TcContext::new(used(raw)));
             let (Ok($headers), Ok($work)) = (Headers::of(HOOK), Work::of(HOOK)) else {
-                return STOPPED << 8 | Verdict::EmitFailed as u32;
+                return $encode(Err(Verdict::EmitFailed));
             };
-            number($body)
+            $encode($body)
         }
     };
 }
@@ -308,11 +338,9 @@ extern "C" fn naru_tc_leave(raw: *mut __sk_buff) -> u32 {
 }
 
 stage! {
-    /// Reads the headers of the frame; the plan means nothing.
-    parse = naru_xdp_parse, naru_tc_parse,
-    |frame, headers, _work| {
-        parse::parse(frame.context(), headers).map(|()| Step::Find.next())
-    }
+    /// Reads the headers of the frame.
+    parse -> () = naru_xdp_parse, naru_tc_parse,
+    |frame, headers, _work| parse::parse(frame.context(), headers)
 }
 
 stage! {
@@ -358,35 +386,36 @@ stage! {
 }
 
 stage! {
-    /// Ends that; the plan means nothing.
-    settle = naru_xdp_settle, naru_tc_settle,
-    |_frame, headers, work| new_flow::settle(headers, work)
-}
-
-stage! {
-    /// Records the flow that has begun; the plan means nothing.
-    store = naru_xdp_store, naru_tc_store,
+    /// Ends that.
+    settle -> () = naru_xdp_settle, naru_tc_settle,
     |_frame, headers, work| {
-        entry::store(headers, work).map(|()| Step::Find.next())
+        new_flow::settle(headers, work);
+        Ok(())
     }
 }
 
 stage! {
-    /// Puts the packet into one to another node; the plan means nothing.
-    wrap = naru_xdp_wrap, naru_tc_wrap,
-    |frame, headers, work| gue::wrap(frame, headers, work).map(|()| Step::Tunnel.next())
+    /// Records the flow that has begun.
+    store -> () = naru_xdp_store, naru_tc_store,
+    |_frame, headers, work| entry::store(headers, work)
 }
 
 stage! {
-    /// Leaves a half of the packet; the plan means nothing.
-    halve = naru_xdp_halve, naru_tc_halve,
-    |frame, headers, work| gue::halve(frame, headers, work).map(|()| Step::Tunnel.next())
+    /// Puts the packet into one to another node.
+    wrap -> () = naru_xdp_wrap, naru_tc_wrap,
+    |frame, headers, work| gue::wrap(frame, headers, work)
 }
 
 stage! {
-    /// Takes the packet out of one from another node, if it is in such; the plan means nothing.
-    unwrap = naru_xdp_unwrap, naru_tc_unwrap,
-    |frame, _headers, _work| gue::unwrap(frame).map(|()| Step::Find.next())
+    /// Leaves a half of the packet.
+    halve -> () = naru_xdp_halve, naru_tc_halve,
+    |frame, headers, work| gue::halve(frame, headers, work)
+}
+
+stage! {
+    /// Takes the packet out of one from another node, if it is in such.
+    unwrap -> () = naru_xdp_unwrap, naru_tc_unwrap,
+    |frame, _headers, _work| gue::unwrap(frame)
 }
 
 stage! {
@@ -411,13 +440,9 @@ pub fn leave(ctx: Context<'_>, plan: Plan) -> Result<Plan, Verdict> {
 }
 
 stage! {
-    /// Rewrites the frame to [`Work::to`], on its next hop if `hop` is not 0; the plan means
-    /// nothing.
-    rewritten = naru_xdp_rewrite, naru_tc_rewrite,
-    |frame, headers, work, hop| {
-        let done = frame.rewrite(headers, &work.to, hop != 0);
-        done.map(|()| Step::Deliver.next())
-    }
+    /// Rewrites the frame to [`Work::to`], on its next hop if `hop` is not 0.
+    rewritten -> () = naru_xdp_rewrite, naru_tc_rewrite,
+    |frame, headers, work, hop| frame.rewrite(headers, &work.to, hop != 0)
 }
 
 /// Rewrites the frame to [`Work::to`], on its next hop if `hop`.
@@ -431,7 +456,7 @@ pub fn rewrite<F: Frame>(
     if F::HOOK == Hook::TcEgress {
         return frame.rewrite(headers, &work.to, hop);
     }
-    rewritten(frame.context(), hop.into()).map(drop)
+    rewritten(frame.context(), hop.into())
 }
 
 stage! {

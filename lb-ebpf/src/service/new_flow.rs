@@ -342,15 +342,13 @@ pub fn reach(ctx: Context<'_>, headers: &Headers, work: &mut Work) -> Result<Pla
 
 /// Completes a new flow, once it has a source port if it needs one.
 #[inline(always)]
-pub fn settle(headers: &Headers, work: &mut Work) -> Result<Plan, Verdict> {
+pub fn settle(headers: &Headers, work: &mut Work) {
     if work.ports.count != 0 {
         work.begun.flow.port = work.to.src_port;
     }
     let table = slots::table(work.search.table);
     let (service, backend) = (work.count.service, work.count.backend);
     affinity::remember(headers.tuple.src, service, table, backend, work.arrival.now);
-    // It means nothing.
-    Ok(Step::Reach.next())
 }
 
 /// Returns whether the packet can be handed over to the node of a `dsr` backend. That node does not
