@@ -5,7 +5,10 @@ use std::time::Duration;
 use lb_common::Protocol;
 use lb_model::{HealthCheck, HealthProbe};
 
-use super::rules::{self, Objection};
+use super::{
+    duration::parse_duration,
+    rules::{self, Objection},
+};
 
 const EXAMPLE: &str = "write it as http:/healthz interval=2s timeout=1s rise=2 fall=3 port=8080";
 
@@ -109,16 +112,7 @@ fn count(text: &str) -> Result<u32, Objection> {
 
 /// Reads `500ms`, `2s` or `1m`.
 fn span(text: &str, least: Duration, most: Duration) -> Result<Duration, Objection> {
-    let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
-    let (number, unit) = text.split_at(digits);
-    let unit = match unit {
-        "ms" => Some(1),
-        "s" => Some(1_000),
-        "m" => Some(60_000),
-        _ => None,
-    };
-    unit.and_then(|unit| number.parse::<u64>().ok()?.checked_mul(unit))
-        .map(Duration::from_millis)
+    parse_duration(text)
         .filter(|span| (least..=most).contains(span))
         .ok_or_else(|| {
             Objection::new(

@@ -19,6 +19,7 @@ use super::{
 };
 use crate::{
     About, Findings,
+    duration::parse_duration,
     object::{Key, Object, Sourced},
     rules::Objection,
 };
@@ -340,31 +341,5 @@ pub(crate) fn community(text: &str) -> Option<RouteCommunity> {
 /// Reads a span of time as Go writes it, `1m30s` or `1.5h`; parts of a second are dropped,
 /// as BGP knows none.
 pub(super) fn seconds(text: &str) -> Option<Duration> {
-    let mut rest = text.trim();
-    if rest == "0" {
-        return Some(Duration::ZERO);
-    }
-    let mut total = 0.0;
-    if rest.is_empty() {
-        return None;
-    }
-    while !rest.is_empty() {
-        let is_number = |it: char| it.is_ascii_digit() || it == '.';
-        let (number, unit) = rest.split_at(rest.find(|it| !is_number(it))?);
-        let (unit, after) = unit.split_at(unit.find(is_number).unwrap_or(unit.len()));
-        let scale = match unit {
-            "h" => 3_600.0,
-            "m" => 60.0,
-            "s" => 1.0,
-            "ms" => 1e-3,
-            "us" | "µs" => 1e-6,
-            "ns" => 1e-9,
-            _ => return None,
-        };
-        total += number.parse::<f64>().ok()? * scale;
-        rest = after;
-    }
-    // Rounded to the microsecond first: 0.3 and 2.7 are to be 3.
-    let micros = (total * 1e6).round() / 1e6;
-    Duration::try_from_secs_f64(micros.floor()).ok()
+    parse_duration(text).map(|duration| Duration::from_secs(duration.as_secs()))
 }
