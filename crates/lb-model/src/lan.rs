@@ -9,9 +9,9 @@ use std::{
 };
 
 use kube_core::Selector;
-use lb_common::Protocol;
+use lb_common::{Family, Protocol};
 
-use super::{Family, ServiceName, TrafficPolicy};
+use super::{ServiceName, TrafficPolicy};
 
 /// Labels of an object.
 pub type Labels = BTreeMap<String, String>;

@@ -12,7 +12,9 @@ use aya_ebpf::{
     macros::cgroup_sock_addr,
     programs::SockAddrContext,
 };
-use lb_common::{Addr, Backend, BackendId, Frontend, Peer, Port, Protocol, Socket, hash, socket};
+use lb_common::{
+    Addr, Backend, BackendId, Family, Frontend, Peer, Port, Protocol, Socket, hash, socket,
+};
 
 use crate::{
     conntrack::flow,
@@ -29,12 +31,6 @@ const ECONNREFUSED: i32 = 111;
 
 /// The address in a socket call, as the socket's family has it. A socket of IPv6 speaks
 /// to IPv4 by mapped addresses, which is how [`Addr`] holds them.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Family {
-    V4,
-    V6,
-}
-
 struct Call {
     ctx: SockAddrContext,
     family: Family,

@@ -14,7 +14,8 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::ObjectMeta,
 };
 use kube::Resource;
-use lb_model::{BalancerName, Family};
+use lb_common::Family;
+use lb_model::BalancerName;
 use lb_source::{
     Note,
     cluster::Scene,

@@ -6,7 +6,8 @@ use std::{
 };
 
 use kube_core::SelectorExt;
-use lb_model::{AddressRange, Balancer, BalancerName, Desired, Family, Pool, ServiceAllocation};
+use lb_common::Family;
+use lb_model::{AddressRange, Balancer, BalancerName, Desired, Pool, ServiceAllocation};
 
 use super::{Refusal, dhcp, holdings::Holdings};
 

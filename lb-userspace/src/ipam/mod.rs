@@ -23,7 +23,8 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use lb_model::{BalancerName, Desired, Family, Frontend, ServiceName};
+use lb_common::Family;
+use lb_model::{BalancerName, Desired, Frontend, ServiceName};
 
 pub use self::{
     dhcp::Lessee,

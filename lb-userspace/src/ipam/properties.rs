@@ -5,10 +5,10 @@ use std::{
     net::IpAddr,
 };
 
-use lb_common::Protocol;
+use lb_common::{Family, Protocol};
 use lb_model::{
-    AddressRange, Balancer, BalancerName, Condition, Desired, Endpoint, Family, Labels, Pool,
-    Service, ServiceName, TrafficPolicy,
+    AddressRange, Balancer, BalancerName, Condition, Desired, Endpoint, Labels, Pool, Service,
+    ServiceName, TrafficPolicy,
 };
 use proptest::prelude::*;
 

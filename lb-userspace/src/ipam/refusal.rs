@@ -2,7 +2,8 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use lb_model::{BalancerName, Family, Frontend, ServiceName};
+use lb_common::Family;
+use lb_model::{BalancerName, Frontend, ServiceName};
 
 /// Why a Service of type LoadBalancer has no address, with what to do about it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -5,7 +5,8 @@ use std::{
     net::IpAddr,
 };
 
-use lb_model::{AddressRange, BalancerName, Family, Pool};
+use lb_common::Family;
+use lb_model::{AddressRange, BalancerName, Pool};
 use lb_node::dhcp::mac_of;
 use serde::{Deserialize, Serialize};
 

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use lb_model::{Family, NodePort, Service, Snat};
+use lb_common::Family;
+use lb_model::{NodePort, Service, Snat};
 
 use crate::prelude::*;
 

@@ -29,7 +29,7 @@ use std::{
 use imbl::OrdMap;
 use ipnet::IpNet;
 use lb_common::{
-    Addr, AddressUse, Device, Entry, Frontend, Mode, NodePortUse, Port, Slot, SlotTable,
+    Addr, AddressUse, Device, Entry, Family, Frontend, Mode, NodePortUse, Port, Slot, SlotTable,
     SnatSource,
     config::{
         MAX_ADDRESSES, MAX_BACKENDS, MAX_DEVICES, MAX_FRONTENDS, MAX_INTERNAL, MAX_PEERS,
@@ -37,7 +37,7 @@ use lb_common::{
     },
     service::handover_table,
 };
-use lb_model::{Census, Desired, DeviceFacts, Family, Service, ServiceName, Snat, Surroundings};
+use lb_model::{Census, Desired, DeviceFacts, Service, ServiceName, Snat, Surroundings};
 
 pub use self::{
     again::compile_again,

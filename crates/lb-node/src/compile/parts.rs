@@ -11,10 +11,9 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use lb_common::{BackendId, Mode, NodePortUse, Protocol};
+use lb_common::{BackendId, Family, Mode, NodePortUse, Protocol};
 use lb_model::{
-    Condition, Desired, Endpoint, Family, Frontend, Service, ServiceName, Surroundings,
-    TrafficPolicy,
+    Condition, Desired, Endpoint, Frontend, Service, ServiceName, Surroundings, TrafficPolicy,
 };
 
 use super::{

@@ -4,7 +4,8 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use k8s_openapi::api::core::v1::{Service, ServiceSpec};
-use lb_model::{Balancer, Family};
+use lb_common::Family;
+use lb_model::Balancer;
 
 use super::{LOAD_BALANCER_CLASS, Terms, balancer, input::Port, policies};
 use crate::{About, rules};

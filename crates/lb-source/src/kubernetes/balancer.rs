@@ -6,7 +6,8 @@ use std::{
 };
 
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service, ServiceSpec};
-use lb_model::{Balancer, Family, Labels, TrafficPolicy};
+use lb_common::Family;
+use lb_model::{Balancer, Labels, TrafficPolicy};
 
 use super::Key;
 use crate::{About, rules};

@@ -7,7 +7,8 @@ use std::{
 };
 
 use k8s_openapi::api::core::v1::{Endpoints, Service};
-use lb_model::{Endpoint, Family};
+use lb_common::Family;
+use lb_model::Endpoint;
 
 use super::{
     Key, Sourced,

@@ -3,7 +3,8 @@
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
 use k8s_openapi::api::core::v1::{Service, ServiceSpec};
-use lb_model::{Balancer, BalancerName, Desired, Endpoint, Family, ServiceName};
+use lb_common::Family;
+use lb_model::{Balancer, BalancerName, Desired, Endpoint, ServiceName};
 use num_integer::Integer;
 
 use super::{

@@ -7,8 +7,8 @@ use std::{
 };
 
 use k8s_openapi::{api::core::v1::ServicePort, apimachinery::pkg::util::intstr::IntOrString};
-use lb_common::{Protocol, maglev};
-use lb_model::{Family, Frontend, NodePort, ServiceName, TrafficPolicy};
+use lb_common::{Family, Protocol, maglev};
+use lb_model::{Frontend, NodePort, ServiceName, TrafficPolicy};
 
 use super::{
     Key, Sourced, Terms,

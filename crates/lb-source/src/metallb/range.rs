@@ -3,7 +3,8 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use lb_model::{AddressRange, Family};
+use lb_common::Family;
+use lb_model::AddressRange;
 
 use crate::rules::{self, Objection};
 

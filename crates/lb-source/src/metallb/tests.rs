@@ -1,4 +1,5 @@
-use lb_model::{Asn, BalancerName, Family, Password, RouteCommunity, TrafficPolicy};
+use lb_common::Family;
+use lb_model::{Asn, BalancerName, Password, RouteCommunity, TrafficPolicy};
 
 use crate::{Loaded, manifest};
 

@@ -3,8 +3,8 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use lb_common::Mode;
-use lb_model::{Condition, Desired, Endpoint, Family, Service, ServiceName, Shared, TrafficPolicy};
+use lb_common::{Family, Mode};
+use lb_model::{Condition, Desired, Endpoint, Service, ServiceName, Shared, TrafficPolicy};
 use lb_node::net::{NetError, Network, Route, Routes, is_local_endpoint};
 
 /// Addresses of removed endpoints stay until the next full lookup. One is forced after this many changes,

@@ -6,7 +6,8 @@ use std::{
 };
 
 use ipnet::IpNet;
-use lb_model::{Family, Snat, Surroundings};
+use lb_common::Family;
+use lb_model::{Snat, Surroundings};
 use lb_node::{
     datapath::{Attachment, Datapath, DatapathError},
     net::{Link, LinkKind, Snapshot},

@@ -8,8 +8,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lb_common::{Backend, Mode};
-use lb_model::{Desired, Family};
+use lb_common::{Backend, Family, Mode};
+use lb_model::Desired;
 use lb_node::{
     compile::image::MapImage,
     net::{Link, Snapshot, is_local_endpoint},

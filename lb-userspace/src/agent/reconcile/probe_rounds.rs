@@ -2,8 +2,7 @@
 
 use std::{net::IpAddr, sync::Arc};
 
-use lb_common::{Mode, Protocol};
-use lb_model::Family;
+use lb_common::{Family, Mode, Protocol};
 use lb_node::{
     datapath::Records,
     net::Mac,

@@ -5,8 +5,8 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
 };
 
-use lb_common::{Verdict, verdict::Fate};
-use lb_model::{Desired, Family, Frontend, Service};
+use lb_common::{Family, Verdict, verdict::Fate};
+use lb_model::{Desired, Frontend, Service};
 use lb_node::datapath::{Datapath, Probe};
 
 use crate::agent::{apply::InForce, host::links::Links};

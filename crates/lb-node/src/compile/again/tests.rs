@@ -129,7 +129,7 @@ fn reached(
         node_port: node_port.then(|| NodePort {
             port: 30000 + u16::from(n),
             protocol,
-            families: [lb_model::Family::V4].into(),
+            families: [lb_common::Family::V4].into(),
             left_to_kube_proxy: false,
         }),
         maglev_slots: maglev::LADDER[0],

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use lb_common::{Algorithm, maglev};
-use lb_model::{Endpoint, Family, NodePort, Service, TrafficPolicy};
+use lb_common::{Algorithm, Family, maglev};
+use lb_model::{Endpoint, NodePort, Service, TrafficPolicy};
 use proptest::prelude::*;
 
 use super::*;
