@@ -5,6 +5,7 @@
 #![forbid(unsafe_code)]
 
 mod census;
+mod error_chain;
 mod lan;
 mod learned;
 mod routers;
@@ -23,6 +24,7 @@ use lb_common::{Family, Protocol, config};
 
 pub use self::{
     census::Census,
+    error_chain::causes,
     lan::{
         AddressRange, Advertisement, Balancer, BalancerName, Labels, Node, Pool, ServiceAllocation,
     },

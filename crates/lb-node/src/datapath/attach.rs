@@ -3,11 +3,12 @@
 use std::{collections::BTreeSet, fs, path::PathBuf};
 
 use aya::programs::{XdpMode, links::FdLink, xdp::XdpLink};
+use lb_model::causes;
 use nix::errno::Errno;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Datapath, DatapathError, Result, causes,
+    Datapath, DatapathError, Result,
     load::{LINKS, TC_EGRESS, TC_INGRESS, XDP, xdp_program},
     offload::is_of_pod,
     pins::{device_is_gone, errno, pinned},

@@ -11,10 +11,10 @@ use aya::programs::{
     links::Link,
     tc::{self, NlOptions, SchedClassifierLink, TcAttachOptions, TcAttachType, TcHandle},
 };
+use lb_model::causes;
 use nix::{errno::Errno, net::if_::if_indextoname};
 
 use super::{
-    causes,
     load::{TC_EGRESS, TC_INGRESS},
     pins::{errno, remove},
 };

@@ -6,9 +6,10 @@ use std::net::{IpAddr, SocketAddr};
 use aya::programs::{ProgramFd, SchedClassifier, TestRun, TestRunOptions, TestRunResult, Xdp};
 use etherparse::{IpNumber, PacketBuilder};
 use lb_common::{Backend, Hook, Protocol, Trace, Tuple, Verdict};
+use lb_model::causes;
 
 use super::{
-    Datapath, DatapathError, Result, causes,
+    Datapath, DatapathError, Result,
     load::{TC_EGRESS, TC_INGRESS, XDP, program, xdp_program},
 };
 

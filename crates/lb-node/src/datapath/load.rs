@@ -17,9 +17,10 @@ use lb_common::{
     cell::{self, WAYS, reply_buckets},
     config, exceptions, filter, flow,
 };
+use lb_model::causes;
 
 use super::{
-    DatapathError, GoneFlows, Options, Result, btf, causes,
+    DatapathError, GoneFlows, Options, Result, btf,
     named::{Mirror, Named},
     preflight::kernel_version,
     records,

@@ -43,6 +43,7 @@ use std::{
 };
 
 use lb_common::{ABI_VERSION, Backend, Flow, Protocol, Tuple};
+use lb_model::causes;
 use nix::fcntl::{Flock, FlockArg};
 
 pub use self::{
@@ -225,22 +226,6 @@ impl DatapathError {
             reason: causes(&error),
         }
     }
-}
-
-/// An error and all its causes in one line, without repeating a cause that is already in
-/// its parent's text.
-fn causes(error: impl std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(cause) = source {
-        let cause_text = cause.to_string();
-        if !text.contains(&cause_text) {
-            text.push_str(": ");
-            text.push_str(&cause_text);
-        }
-        source = cause.source();
-    }
-    text
 }
 
 /// Held for as long as the maps of a pin directory are written: two writers would

@@ -14,11 +14,12 @@ use aya::{
     programs::{SchedClassifier, tc::TcAttachType},
 };
 use lb_common::{Offload, Tuple, hash, offload};
+use lb_model::causes;
 use serde::{Deserialize, Serialize};
 use tokio::io::unix::AsyncFd;
 
 use super::{
-    Datapath, DatapathError, Options, Result, causes,
+    Datapath, DatapathError, Options, Result,
     load::{TC_FROM_POD, TC_TO_POD, program, refused},
     maps_dir,
     tc::{TcKind, link},

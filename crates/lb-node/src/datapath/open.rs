@@ -3,11 +3,11 @@
 use std::{collections::BTreeSet, fs, panic::resume_unwind, path::PathBuf, sync::Arc, thread};
 
 use aya::{Ebpf, programs::SchedClassifier};
+use lb_model::causes;
 
 use super::{
     DatapathError, Lock, Options, Result,
     apply::Live,
-    causes,
     host_flows::HostFlows,
     is_maps_dir,
     load::{

@@ -15,8 +15,9 @@ use lb_common::{
     cell::{Key, Layout, WAYS, reply_buckets},
     flow,
 };
+use lb_model::causes;
 
-use super::{DatapathError, Result, causes, maps_dir, words::Words};
+use super::{DatapathError, Result, maps_dir, words::Words};
 
 /// Words of what `ENDS` has of a flow.
 const ENDS: usize = size_of::<Ends>() / size_of::<u64>();

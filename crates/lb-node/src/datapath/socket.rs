@@ -13,10 +13,11 @@ use aya::programs::{
     CgroupAttachMode, CgroupSkb, CgroupSkbAttachType, CgroupSockAddr, ProgramError,
     links::{FdLink, LinkError},
 };
+use lb_model::causes;
 use nix::fcntl::{Flock, FlockArg};
 
 use super::{
-    Datapath, DatapathError, Result, causes, cgroup,
+    Datapath, DatapathError, Result, cgroup,
     load::{LINKS, program, refused},
     pins::pinned,
     unpin,

@@ -16,9 +16,10 @@ use aya::{
     programs::SkLookup,
 };
 use lb_common::{Frontend, Port, Protocol};
+use lb_model::causes;
 
 use super::{
-    Datapath, DatapathError, Result, causes,
+    Datapath, DatapathError, Result,
     load::{program, refused},
     named::Named,
 };

@@ -8,10 +8,11 @@ use aya::programs::{
     links::FdLink,
     tc::{SchedClassifierLink, TcAttachOptions, TcAttachType},
 };
+use lb_model::causes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Datapath, DatapathError, Result, causes,
+    Datapath, DatapathError, Result,
     clsact::{self, FILTER},
     load::{TC_EGRESS, TC_EGRESS_IP, TC_INGRESS, TC_INGRESS_IP, program, refused},
     pins::{device_is_gone, pinned, remove},

@@ -1,7 +1,5 @@
 //! What went wrong with a request to the API server, in words.
 
-use std::error::Error;
-
 use kube::core::Status;
 
 /// Characters of an error that are told; a proxy may answer with a page.
@@ -12,16 +10,7 @@ pub fn causes(error: &kube::Error) -> String {
     if let kube::Error::Api(status) = error {
         return answer(status);
     }
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(inner) = cause {
-        let more = inner.to_string();
-        if !text.contains(&more) {
-            text = format!("{text}: {more}");
-        }
-        cause = inner.source();
-    }
-    one_line(&text)
+    one_line(&lb_model::causes(error))
 }
 
 /// What the API server has answered.
