@@ -5,6 +5,7 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
+use netlink_packet_sock_diag::{AF_INET, AF_INET6};
 use nix::errno::Errno;
 use rtnetlink::{
     packet_core::{ErrorBuffer, NetlinkBuffer},
@@ -46,28 +47,50 @@ pub fn be_liberal(client: SocketAddr, server: SocketAddr) -> io::Result<()> {
 }
 
 // The numbers are those of linux/netfilter/nfnetlink_conntrack.h.
+const CTA_TUPLE_ORIG: u16 = 1;
+const CTA_PROTOINFO: u16 = 4;
+const CTA_TUPLE_IP: u16 = 1;
+const CTA_TUPLE_PROTO: u16 = 2;
+const CTA_IP_V4_SRC: u16 = 1;
+const CTA_IP_V4_DST: u16 = 2;
+const CTA_IP_V6_SRC: u16 = 3;
+const CTA_IP_V6_DST: u16 = 4;
+const CTA_PROTO_NUM: u16 = 1;
+const CTA_PROTO_SRC_PORT: u16 = 2;
+const CTA_PROTO_DST_PORT: u16 = 3;
+const CTA_PROTOINFO_TCP: u16 = 1;
+const CTA_PROTOINFO_TCP_FLAGS_ORIGINAL: u16 = 4;
+const CTA_PROTOINFO_TCP_FLAGS_REPLY: u16 = 5;
+
 fn request(client: SocketAddr, server: SocketAddr) -> Vec<u8> {
-    let [from, to] = if client.is_ipv4() { [1, 2] } else { [3, 4] };
+    let [from, to] = if client.is_ipv4() {
+        [CTA_IP_V4_SRC, CTA_IP_V4_DST]
+    } else {
+        [CTA_IP_V6_SRC, CTA_IP_V6_DST]
+    };
     let addresses = [
         attribute(from, &octets(client.ip())),
         attribute(to, &octets(server.ip())),
     ];
     let ports = [
-        attribute(1, &[TCP]),
-        attribute(2, &client.port().to_be_bytes()),
-        attribute(3, &server.port().to_be_bytes()),
+        attribute(CTA_PROTO_NUM, &[TCP]),
+        attribute(CTA_PROTO_SRC_PORT, &client.port().to_be_bytes()),
+        attribute(CTA_PROTO_DST_PORT, &server.port().to_be_bytes()),
     ];
     let original = [
-        attribute(1 | NESTED, &addresses.concat()),
-        attribute(2 | NESTED, &ports.concat()),
+        attribute(CTA_TUPLE_IP | NESTED, &addresses.concat()),
+        attribute(CTA_TUPLE_PROTO | NESTED, &ports.concat()),
     ];
-    let flags = [attribute(4, &LIBERAL), attribute(5, &LIBERAL)];
-    let tcp = attribute(1 | NESTED, &flags.concat());
-    let family = if client.is_ipv4() { 2 } else { 10 };
+    let flags = [
+        attribute(CTA_PROTOINFO_TCP_FLAGS_ORIGINAL, &LIBERAL),
+        attribute(CTA_PROTOINFO_TCP_FLAGS_REPLY, &LIBERAL),
+    ];
+    let tcp = attribute(CTA_PROTOINFO_TCP | NESTED, &flags.concat());
+    let family = if client.is_ipv4() { AF_INET } else { AF_INET6 };
     let body = [
         vec![family, 0, 0, 0],
-        attribute(1 | NESTED, &original.concat()),
-        attribute(4 | NESTED, &tcp),
+        attribute(CTA_TUPLE_ORIG | NESTED, &original.concat()),
+        attribute(CTA_PROTOINFO | NESTED, &tcp),
     ];
     let body = body.concat();
     let mut message = (16 + body.len() as u32).to_ne_bytes().to_vec();

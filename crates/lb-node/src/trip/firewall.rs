@@ -20,6 +20,20 @@ type Droppers = BTreeMap<String, Option<u64>>;
 const SUBSYSTEM: u16 = 10 << 8;
 const GET_CHAINS: u16 = SUBSYSTEM | 4;
 const GET_RULES: u16 = SUBSYSTEM | 7;
+const NFTA_CHAIN_TABLE: u16 = 1;
+const NFTA_CHAIN_NAME: u16 = 3;
+const NFTA_CHAIN_POLICY: u16 = 5;
+const NFTA_CHAIN_COUNTERS: u16 = 8;
+const NFTA_RULE_TABLE: u16 = 1;
+const NFTA_RULE_CHAIN: u16 = 2;
+const NFTA_RULE_HANDLE: u16 = 3;
+const NFTA_RULE_EXPRESSIONS: u16 = 4;
+const NFTA_EXPR_NAME: u16 = 1;
+const NFTA_EXPR_DATA: u16 = 2;
+const NFTA_COUNTER_PACKETS: u16 = 2;
+const NFTA_IMMEDIATE_DATA: u16 = 2;
+const NFTA_DATA_VERDICT: u16 = 2;
+const NFTA_VERDICT_CODE: u16 = 1;
 /// NFPROTO_INET and the two that it stands for.
 const FAMILIES: [(u8, &str); 3] = [(1, "inet"), (2, "ip"), (10, "ip6")];
 /// `nlmsghdr` and `nfgenmsg`.
@@ -87,15 +101,15 @@ struct Chain {
 impl Chain {
     fn read(bytes: &[u8]) -> Option<Self> {
         let attributes = Attributes(bytes);
-        let policy = attributes.get(5).and_then(number);
+        let policy = attributes.get(NFTA_CHAIN_POLICY).and_then(number);
         Some(Self {
-            table: text(attributes.get(1)?),
-            name: text(attributes.get(3)?),
+            table: text(attributes.get(NFTA_CHAIN_TABLE)?),
+            name: text(attributes.get(NFTA_CHAIN_NAME)?),
             // Of a base chain alone there is any; 0 is NF_DROP.
             drops: policy == Some(0),
             packets: attributes
-                .get(8)
-                .and_then(|it| number(Attributes(it).get(2)?)),
+                .get(NFTA_CHAIN_COUNTERS)
+                .and_then(|it| number(Attributes(it).get(NFTA_COUNTER_PACKETS)?)),
         })
     }
 }
@@ -112,20 +126,20 @@ impl Rule {
     fn read(bytes: &[u8]) -> Option<Self> {
         let attributes = Attributes(bytes);
         let mut rule = Self {
-            table: text(attributes.get(1)?),
-            chain: text(attributes.get(2)?),
-            handle: number(attributes.get(3)?)?,
+            table: text(attributes.get(NFTA_RULE_TABLE)?),
+            chain: text(attributes.get(NFTA_RULE_CHAIN)?),
+            handle: number(attributes.get(NFTA_RULE_HANDLE)?)?,
             drops: false,
             packets: None,
         };
-        for (_, expression) in Attributes(attributes.get(4)?).all() {
+        for (_, expression) in Attributes(attributes.get(NFTA_RULE_EXPRESSIONS)?).all() {
             let expression = Attributes(expression);
-            let Some(name) = expression.get(1).map(text) else {
+            let Some(name) = expression.get(NFTA_EXPR_NAME).map(text) else {
                 continue;
             };
-            let data = Attributes(expression.get(2).unwrap_or_default());
+            let data = Attributes(expression.get(NFTA_EXPR_DATA).unwrap_or_default());
             match name.as_str() {
-                "counter" => rule.packets = data.get(2).and_then(number),
+                "counter" => rule.packets = data.get(NFTA_COUNTER_PACKETS).and_then(number),
                 "immediate" => rule.drops |= is_drop(data),
                 "reject" => rule.drops = true,
                 _ => {}
@@ -137,7 +151,12 @@ impl Rule {
 
 /// Whether an immediate value is the verdict `drop`.
 fn is_drop(data: Attributes<'_>) -> bool {
-    let verdict = || number(Attributes(Attributes(data.get(2)?).get(2)?).get(1)?);
+    let verdict = || {
+        number(
+            Attributes(Attributes(data.get(NFTA_IMMEDIATE_DATA)?).get(NFTA_DATA_VERDICT)?)
+                .get(NFTA_VERDICT_CODE)?,
+        )
+    };
     verdict() == Some(0)
 }
 
