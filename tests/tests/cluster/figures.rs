@@ -19,6 +19,9 @@ use crate::scene::{
 const CHANGES: usize = 200;
 /// Longer than any change takes.
 const LONG: Duration = Duration::from_secs(5);
+/// The limit for the median time from an EndpointSlice update to the first packet. An agent that
+/// picked up changes only at its one-second retry would exceed it.
+const MAX_MEDIAN_LATENCY: Duration = Duration::from_millis(150);
 
 #[test]
 fn an_endpoint_that_is_ready_has_traffic_at_once_and_scaling_lets_nobody_down() {
@@ -26,6 +29,7 @@ fn an_endpoint_that_is_ready_has_traffic_at_once_and_scaling_lets_nobody_down() 
     let service = two(&kube);
     let times = flips(&kube, &service, CHANGES);
     tell("an endpoint ready, to the first packet", &times);
+    assert_median_latency(&times);
 
     // A Deployment from three pods to thirty and back, under load.
     let url = nest_server(&kube, 3);
@@ -68,6 +72,8 @@ fn a_thousand_services_are_cheap() {
     let after = reconciled(&kube);
     tell("a change beside no other Service", &few);
     tell("a change beside 1,000 Services of 10 endpoints", &many);
+    assert_median_latency(&few);
+    assert_median_latency(&many);
     let [all, soon] = [0, 1].map(|it| after[it] - before[it]);
     assert!(all >= 50.0, "each agent has seen each change: {all}");
     figure(&format!(
@@ -85,6 +91,13 @@ fn a_thousand_services_are_cheap() {
         ));
         assert!(kib < 60 * 1024, "{node}: {line}");
     }
+}
+
+/// Asserts that the median of the sorted latencies is within [`MAX_MEDIAN_LATENCY`].
+#[track_caller]
+fn assert_median_latency(sorted: &[Duration]) {
+    let median = sorted[sorted.len() / 2];
+    assert!(median <= MAX_MEDIAN_LATENCY, "the median is {median:?}");
 }
 
 /// How many changes the agents have taken over, and how many of them within 20 ms of the first word.

@@ -75,7 +75,10 @@ fn a_thousand_services_are_a_small_page_with_the_one_in_trouble_first() {
     assert!(first.contains("1 to 25 of 1000") && first.contains("/?page=2#services"));
     // There is nothing behind the last page, and nothing is no number.
     assert!(shown(&picture, "page=9999").contains("976 to 1000 of 1000"));
-    assert!(shown(&picture, "page=-1&q=%ff&sort=").contains("No"));
+    assert!(shown(&picture, "page=-1&sort=").contains("1 to 25 of 1000"));
+    let unmatched = shown(&picture, "page=-1&q=%ff&sort=");
+    assert!(unmatched.contains("None of them has “\u{fffd}”"));
+    assert_eq!(row(&unmatched), None);
     let found = shown(&picture, "q=WEB-77:");
     assert_eq!(found.matches("data-key=\"shop/").count(), 1);
 }
