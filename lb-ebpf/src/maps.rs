@@ -15,7 +15,7 @@ use lb_common::{
         MAX_FRAGMENTED, MAX_FRONTENDS, MAX_HOST_FLOWS, MAX_INTERNAL, MAX_PEERS, MAX_PRIMARIES,
         MAX_SERVICES, MAX_SLOTS, MAX_SOCKETS, MAX_SOURCES, MAX_TABLES, MAX_TURNS, MAX_VISITORS,
     },
-    exceptions, filter, flow, hop, offload,
+    filter, flow, next_hop, offload, reply_filter,
 };
 
 /// `BPF_F_NO_PREALLOC`: memory for entries that exist only.
@@ -105,7 +105,7 @@ pub static NEAR_SOURCES: Block<Addr, { flow::SOURCES }> = Block::new();
 pub static HOPS: Block<Hop, MAX_BACKENDS> = Block::new();
 /// The same by clients.
 #[btf_map]
-pub static CLIENT_HOPS: Block<ClientHop, { hop::CLIENT_HOPS }> = Block::new();
+pub static CLIENT_HOPS: Block<ClientHop, { next_hop::CLIENT_HOPS }> = Block::new();
 /// The agent's count of what might have changed in both.
 #[btf_map]
 pub static EPOCH: Array<u64, 1, MMAPABLE> = Array::new();
@@ -126,7 +126,7 @@ pub static BY_SOURCE: Array<u64, 1, MMAPABLE> = Array::new();
 pub static SEGMENTS: Array<u64, 1, MMAPABLE> = Array::new();
 /// Which replies may have records, see [`exceptions`].
 #[btf_map]
-pub static EXCEPTIONS: Array<[u8; exceptions::LEN], 1, MMAPABLE> = Array::new();
+pub static EXCEPTIONS: Array<[u8; reply_filter::LEN], 1, MMAPABLE> = Array::new();
 /// The agent's count of its looks at them.
 #[btf_map]
 pub static ROUND: Array<u64, 1, MMAPABLE> = Array::new();

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use lb_common::{Algorithm, Mode};
 use naru_lab::{NetNs, UPLINK};
 
-use super::{Case, site::Site};
+use super::{Case, testbed::Site};
 use crate::{
     kind::Kind,
     lan::{DATAGRAMS, PORT},

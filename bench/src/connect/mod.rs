@@ -1,8 +1,8 @@
 //! `connect`: whole connections and requests a second, through real sockets.
 
-mod cost;
+mod cpu_time;
 mod datagram;
-mod site;
+mod testbed;
 mod wrk;
 
 use anyhow::{Context, Result, ensure};
@@ -10,8 +10,8 @@ use lb_common::Mode;
 use naru_lab::BULK_BYTES;
 
 use self::{
-    cost::Meter,
-    site::Site,
+    cpu_time::Meter,
+    testbed::Site,
     wrk::{Sample, Use},
 };
 use crate::{

@@ -1,6 +1,6 @@
 //! `failover`: every fault, many times, and what it cost.
 
-mod picture;
+mod chart;
 mod routed;
 mod table;
 
@@ -223,5 +223,5 @@ fn draw(cluster: &Cluster) -> anyhow::Result<String> {
     };
     let seen = plan.observe(cluster, |cluster| cluster.off(&owner))?;
     cluster.on(&owner)?;
-    picture::draw(&seen)
+    chart::draw(&seen)
 }

@@ -7,8 +7,8 @@ use super::{
     asked,
     frames::{Frames, To},
     generator::{ABORTED, Generator, NEXT, NEXT_FRAME, PASS, STUB_PASS, STUB_PASS_TC, STUB_TX, TX},
-    ground::{Ground, feed},
     net::{self, BACKENDS, CLIENTS, FAR_PODS, Net, POD_PORT, PODS, PORT, STRANGERS},
+    netns::{Ground, feed},
     node::{Node, Spec},
     reached,
 };

@@ -5,9 +5,9 @@
 mod candidate;
 mod frames;
 mod generator;
-mod ground;
 mod measure;
 mod net;
+mod netns;
 mod node;
 
 use std::collections::BTreeMap;

@@ -20,8 +20,8 @@ use lb_node::{
 
 use super::{
     asked,
-    ground::{Ground, UPLINK},
     net::{self, FAR_PODS, IDLE, MAC, POD_PORT, PODS, PORT},
+    netns::{Ground, UPLINK},
 };
 use crate::args::Size;
 

@@ -11,9 +11,9 @@ use naru_lab::{Lab, LoadOptions};
 
 use super::{
     Case, Condition,
-    asking::Asking,
-    site::{self, OUTSIDE, Served, VIP},
+    keep_alive::Asking,
     syn,
+    testbed::{self, OUTSIDE, Served, VIP},
 };
 use crate::{
     maps,
@@ -39,7 +39,7 @@ pub(super) struct Plan {
 /// All cases, one after the other.
 pub(super) fn run(report: &mut Report, cases: &[Case], plan: Plan) -> Result<()> {
     let naru = crate::naru()?;
-    let lab = site::build()?;
+    let lab = testbed::build()?;
     for &case in cases {
         let served = Served::start(&lab, &naru, case)?;
         let row = one(&lab, &served, case, plan)?;

@@ -1,9 +1,9 @@
 //! `scale`: what many services cost, and what a flood of SYNs does.
 
-mod asking;
 mod flood;
-mod site;
+mod keep_alive;
 mod syn;
+mod testbed;
 
 use std::time::Duration;
 

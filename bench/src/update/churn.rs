@@ -18,7 +18,7 @@ use naru_lab::{
     tutorial_services,
 };
 
-use super::scene::{KEPT, Scene, endpoint};
+use super::testbed::{KEPT, Scene, endpoint};
 use crate::{report::Row, rounds::tell};
 
 /// Endpoints that come and go; half of them are there at first.

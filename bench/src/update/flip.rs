@@ -9,7 +9,7 @@ use naru_lab::{Endpoint, Protocol, ServiceSpec};
 
 use super::{
     probe::{From, Prober},
-    scene::{Scene, publish, slice_file},
+    testbed::{Scene, publish, slice_file},
 };
 use crate::report::Row;
 

@@ -2,15 +2,15 @@
 
 mod churn;
 mod flip;
+mod maglev;
 mod probe;
 mod scale;
-mod scene;
-mod table;
+mod testbed;
 
 use anyhow::Result;
 use lb_common::{Algorithm, Mode};
 
-use self::scene::Scene;
+use self::testbed::Scene;
 use crate::{
     args::{Size, Update, UpdatePart as Part},
     kind::{Kind, is_wanted},
@@ -48,7 +48,7 @@ pub(crate) fn run(args: &Update) -> Result<Report> {
     }
     if wanted(Part::Maglev) {
         for backends in [100, 1_000, 10_000] {
-            add(&mut report, table::run(backends, BUILDS));
+            add(&mut report, maglev::run(backends, BUILDS));
         }
     }
     if wanted(Part::Churn) {

@@ -13,7 +13,7 @@ use naru_lab::{Agent, Endpoint, Manifests, Protocol, ServiceSpec};
 
 use super::{
     probe::{From, Prober, connect},
-    scene::{PORT, Scene, endpoint, publish, slice_file, wait_services},
+    testbed::{PORT, Scene, endpoint, publish, slice_file, wait_services},
 };
 use crate::{args::Size, maps, report::Row};
 

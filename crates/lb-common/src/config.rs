@@ -2,7 +2,7 @@
 //! program's read-only globals. The verifier folds them, so a switch that is off
 //! costs nothing.
 
-use crate::cell;
+use crate::flow_table;
 
 /// `u8`, 1 in the twin that `naru explain` runs: nothing is counted, advanced or recorded.
 pub const DRY_RUN: &str = "DRY_RUN";
@@ -60,9 +60,9 @@ pub const MAX_DEVICES: usize = 256;
 /// Flows that are recorded at a time, unless the agent is told otherwise.
 pub const DEFAULT_MAX_FLOWS: usize = 1 << 18;
 /// Entries of map `FLOWS` then.
-pub const DEFAULT_BUCKETS: usize = cell::buckets(DEFAULT_MAX_FLOWS as u32) as usize;
+pub const DEFAULT_BUCKETS: usize = flow_table::buckets(DEFAULT_MAX_FLOWS as u32) as usize;
 /// Entries of map `ENDS` then.
-pub const DEFAULT_CELLS: usize = DEFAULT_BUCKETS * cell::WAYS as usize;
+pub const DEFAULT_CELLS: usize = DEFAULT_BUCKETS * flow_table::WAYS as usize;
 /// Fragmented packets whose ports are remembered at a time.
 pub const MAX_FRAGMENTED: usize = 1 << 14;
 /// Entries of map `SOURCES`: networks that may use a service, of all services.

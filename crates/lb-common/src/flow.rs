@@ -1,6 +1,6 @@
 //! Flow records: what is remembered of a connection, for how long, and its TCP state.
 
-use crate::{Addr, BackendId, Port, bits::Bits, cell::Cell, hash};
+use crate::{Addr, BackendId, Port, bits::Bits, flow_table::Cell, hash};
 
 /// TCP header flags, byte 13 of the header (RFC 9293 section 3.1).
 pub mod tcp_flag {

@@ -4,13 +4,13 @@
 //! behind this point knows where a service came from. No I/O, no kernel types.
 #![forbid(unsafe_code)]
 
-mod census;
+mod bgp;
+mod dynamic_addresses;
+mod endpoint_counts;
 mod error_chain;
 mod lan;
-mod learned;
-mod routers;
+mod persistent_map;
 mod service;
-mod shared;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,17 +23,15 @@ use std::{
 use lb_common::{Family, Protocol, config};
 
 pub use self::{
-    census::Census,
+    bgp::{Asn, Detection, Password, RouteAdvertisement, RouteAttributes, RouteCommunity, Router},
+    dynamic_addresses::{Learned, Prefixes, is_suffix, prefix_of, with_prefix},
+    endpoint_counts::Census,
     error_chain::causes,
     lan::{
         AddressRange, Advertisement, Balancer, BalancerName, Labels, Node, Pool, ServiceAllocation,
     },
-    learned::{Learned, Prefixes, is_suffix, prefix_of, with_prefix},
-    routers::{
-        Asn, Detection, Password, RouteAdvertisement, RouteAttributes, RouteCommunity, Router,
-    },
+    persistent_map::Shared,
     service::{Chosen, Service},
-    shared::Shared,
 };
 
 /// All services that should be in force.

@@ -9,4 +9,4 @@ pub mod compile;
 pub mod datapath;
 pub mod dhcp;
 pub mod net;
-pub mod trip;
+pub mod path_probe;

@@ -48,10 +48,9 @@ use serde_saphyr::Spanned;
 
 use super::{
     Findings, Origin, Outcome, health,
-    metallb::routers,
-    plain,
+    metallb::bgp_config,
     rules::{self, Objection},
-    text, yaml,
+    standalone, text, yaml,
 };
 
 #[derive(Deserialize)]
@@ -98,17 +97,17 @@ impl BgpEntry {
             let router = &entry.value;
             let text = router.address.trim();
             let address = text.parse();
-            let address = address.or_else(|_| Ok(SocketAddr::new(text.parse()?, routers::PORT)));
+            let address = address.or_else(|_| Ok(SocketAddr::new(text.parse()?, bgp_config::PORT)));
             let address = address.map_err(|_: AddrParseError| {
                 let what = format!("`{text}` is not an address of a router");
                 Objection::new(what, "write it as 192.168.56.1, or 192.168.56.1:179")
             });
             let read = Router {
                 password: router.password.clone().map(Password),
-                detection: router.bfd.then_some(routers::DETECTION),
+                detection: router.bfd.then_some(bgp_config::DETECTION),
                 multihop: router.multihop,
                 vrf: router.vrf.clone(),
-                ..routers::plain(lines.read(entry, address)?, router.asn, self.asn)
+                ..bgp_config::plain(lines.read(entry, address)?, router.asn, self.asn)
             };
             let name = match &router.vrf {
                 Some(vrf) => format!("{text} vrf {vrf}"),
@@ -118,7 +117,7 @@ impl BgpEntry {
         });
         let routers = routers.collect();
         let communities = self.communities.iter().filter_map(|it| {
-            let community = routers::community(&it.value).ok_or_else(|| {
+            let community = bgp_config::community(&it.value).ok_or_else(|| {
                 let what = format!("`{}` is not a community", it.value);
                 Objection::new(what, "write it as 64512:7, or large:64512:1:2")
             });
@@ -312,7 +311,7 @@ fn read(file: &str, text: &str) -> Outcome {
         }),
         None => Default::default(),
     };
-    let mut loaded = plain::translate(entries, nodes, findings)?;
+    let mut loaded = standalone::translate(entries, nodes, findings)?;
     (loaded.desired.routers, loaded.desired.routes) = (routers, routes);
     Ok(loaded)
 }
@@ -322,7 +321,7 @@ fn entry(
     file: &Arc<str>,
     service: Spanned<ServiceEntry>,
     findings: &mut Findings,
-) -> Option<plain::Entry> {
+) -> Option<standalone::Entry> {
     let origin = Origin::line(file, service.referenced.line());
     let service = service.value;
     let name = service.name.as_ref().unwrap_or(&service.frontend.value);
@@ -359,7 +358,7 @@ fn entry(
         let weight = rules::weight(&backend.weight.to_string());
         let addr = rules::backend(&backend.address);
         let (addr, weight) = lines.read(it, addr.and_then(|addr| Ok((addr, weight?))))?;
-        let endpoint = plain::endpoint(weight, backend.backup, backend.node.clone());
+        let endpoint = standalone::endpoint(weight, backend.backup, backend.node.clone());
         Some((Origin::line(file, it.referenced.line()), addr, endpoint))
     });
     let backends = backends.collect();
@@ -367,7 +366,7 @@ fn entry(
         let objection = Objection::new("its name is empty", "write one, or leave it out");
         lines.read(&service.frontend, Err::<(), _>(objection));
     }
-    Some(plain::Entry {
+    Some(standalone::Entry {
         origin,
         frontend: lines.read(&service.frontend, rules::frontend(&service.frontend.value))?,
         name: service.name,

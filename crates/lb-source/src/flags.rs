@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, net::SocketAddr, str::FromStr};
 use lb_common::Algorithm;
 use lb_model::{Frontend, Service};
 
-use super::{Findings, Origin, Outcome, plain, rules};
+use super::{Findings, Origin, Outcome, rules, standalone};
 
 /// What the flags ask for: every `--vip` with all backends behind it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -72,10 +72,10 @@ impl Flags {
     /// What the flags ask for.
     pub fn desired(&self) -> Outcome {
         let backends = self.backends.iter().map(|it| {
-            let endpoint = plain::endpoint(it.weight, it.backup, None);
+            let endpoint = standalone::endpoint(it.weight, it.backup, None);
             (Origin::CommandLine, it.addr, endpoint)
         });
-        let entry = |vip: &Vip| plain::Entry {
+        let entry = |vip: &Vip| standalone::Entry {
             origin: Origin::CommandLine,
             name: None,
             frontend: vip.0,
@@ -86,7 +86,7 @@ impl Flags {
             backends: backends.clone().collect(),
         };
         let entries = self.vips.iter().map(entry).collect();
-        plain::translate(entries, BTreeMap::new(), Findings::default())
+        standalone::translate(entries, BTreeMap::new(), Findings::default())
     }
 }
 

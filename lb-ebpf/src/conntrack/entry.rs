@@ -3,8 +3,8 @@
 
 use lb_common::{
     BackendId, Cell, Ends, FlowState, Protocol, Reply, Tuple, Verdict,
-    cell::{Key, WAYS},
     flow::{LONGEST, fresh_until, is_fresh, quiet, stale, ticks_left},
+    flow_table::{Key, WAYS},
 };
 
 use crate::{

@@ -1,7 +1,7 @@
 //! Which replies may have a record, or be of connections that came by no frontend: of all others
 //! one byte says that nothing needs to be looked up.
 
-use lb_common::{Tuple, exceptions, hash};
+use lb_common::{Tuple, hash, reply_filter};
 
 use crate::maps::{EXCEPTIONS, ROUND, SEED, dry_run};
 
@@ -14,7 +14,7 @@ pub fn note(reply: &Tuple) {
     let round = ROUND.get(0).copied().unwrap_or_default() as u8;
     if let Some(byte) = byte(reply) {
         // SAFETY: one byte of a map value. Other CPUs write the same.
-        unsafe { byte.write_volatile(exceptions::noted(round)) };
+        unsafe { byte.write_volatile(reply_filter::noted(round)) };
     }
 }
 
@@ -27,7 +27,7 @@ pub fn may_be(reply: &Tuple) -> bool {
 
 #[inline(always)]
 fn byte(reply: &Tuple) -> Option<*mut u8> {
-    let place = exceptions::place(hash::tuple_hash(reply, SEED.load()));
+    let place = reply_filter::place(hash::tuple_hash(reply, SEED.load()));
     let bytes = EXCEPTIONS.get_ptr_mut(0)?;
     // SAFETY: within the value.
     Some(unsafe { bytes.cast::<u8>().add(place) })

@@ -9,8 +9,8 @@
 
 use lb_common::{
     Cell, Reply, Tuple,
-    cell::{Key, Layout, WAYS, reply_buckets},
     flow::{LONGEST_BITS, ticks_left},
+    flow_table::{Key, Layout, WAYS, reply_buckets},
 };
 
 use crate::{

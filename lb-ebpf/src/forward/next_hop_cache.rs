@@ -1,7 +1,9 @@
 //! How frames left a moment ago: what the kernel's routing table has said need not be asked again.
 
 use aya_ebpf::helpers::generated::bpf_jiffies64;
-use lb_common::{BackendId, ClientHop, Hook, Hop, Mode, device::word, hash, hop, tunnel::overhead};
+use lb_common::{
+    BackendId, ClientHop, Hook, Hop, Mode, device::word, hash, next_hop, tunnel::overhead,
+};
 
 use crate::{
     forward::fib::{self, Way},
@@ -17,7 +19,7 @@ pub fn tag() -> u32 {
     // SAFETY: a helper without arguments.
     let jiffies = unsafe { bpf_jiffies64() };
     let epoch = EPOCH.get(0).copied().unwrap_or_default();
-    hop::tag((jiffies >> 8) as u32, epoch)
+    next_hop::tag((jiffies >> 8) as u32, epoch)
 }
 
 /// Notes how a frame has left that went to the backend in [`Work::count`], if that has this
@@ -30,7 +32,7 @@ pub fn learn(ifindex: u32, mode: Mode, work: &Work) {
 /// The same of a packet that has left inside another one.
 #[inline(always)]
 pub fn learn_tunnel(ifindex: u32, work: &Work) {
-    learn_by(ifindex, Mode::Dsr, work, hop::TUNNEL);
+    learn_by(ifindex, Mode::Dsr, work, next_hop::TUNNEL);
 }
 
 #[inline(always)]
@@ -71,8 +73,11 @@ pub fn to_backend(ctx: Context<'_>, packet: &Plain, id: BackendId) -> Option<u64
 /// The link address of the way that [`Work::to`] takes to a client, by the interface that it came by.
 #[inline(always)]
 pub fn to_client(ctx: Context<'_>, packet: &Plain, work: &mut Work) -> Option<u64> {
-    let key = hop::client_key(&work.to, packet.tos, SECRET.get(0).copied()?);
-    let place = block::place(&CLIENT_HOPS, hash::reduce(key, hop::CLIENT_HOPS as u32))?;
+    let key = next_hop::client_key(&work.to, packet.tos, SECRET.get(0).copied()?);
+    let place = block::place(
+        &CLIENT_HOPS,
+        hash::reduce(key, next_hop::CLIENT_HOPS as u32),
+    )?;
     let (tag, len) = (tag(), packet.end - ETH_LEN);
     // SAFETY: words of a map value; what they say tells whether they are of one moment.
     let known = unsafe { place.read_volatile() }.leads(key, tag, ctx.ifindex, len as u32);

@@ -1,6 +1,6 @@
 //! Headers → plan: what a packet is to the services here.
 
-use lb_common::{AddressUse, Entry, Frontend, Hook, NodePortUse, Verdict, trip};
+use lb_common::{AddressUse, Entry, Frontend, Hook, NodePortUse, Verdict, path_probe};
 
 use crate::{
     conntrack::{flow, fragment, host_flow, pod_ip},
@@ -71,7 +71,7 @@ pub fn arrive(ctx: Context<'_>, headers: &mut Headers, work: &mut Work) -> Resul
                 && !ctx.is_handover()
                 && let Some((service, backend)) = flow::find_reply(headers, now, &mut work.to)
             {
-                if trip::has(work.to.dst_port) {
+                if path_probe::has(work.to.dst_port) {
                     return Err(Verdict::EchoReply);
                 }
                 work.hop = work.to.dst;
@@ -155,7 +155,7 @@ pub fn egress(ctx: Context<'_>, headers: &mut Headers, work: &mut Work) -> Resul
         return Err(Verdict::NotOurs);
     };
     if let Some((service, backend)) = flow::find_reply(headers, now, &mut work.to) {
-        if trip::has(work.to.dst_port) {
+        if path_probe::has(work.to.dst_port) {
             return Err(Verdict::EchoReply);
         }
         counters::reply(service, backend, headers.frame_len());

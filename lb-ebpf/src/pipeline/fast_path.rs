@@ -5,9 +5,9 @@ use aya_ebpf::{bindings::xdp_action, programs::TcContext};
 use lb_common::{
     Addr, Backend, BackendId, Entry, Flow, FlowState, Frontend, Hook, Mode, Near, Port, Verdict,
     device::{handing, is_handed},
-    filter, hop,
-    near::{Found, Place},
-    trip, tunnel,
+    filter,
+    frontend_cache::{Found, Place},
+    next_hop, path_probe, tunnel,
 };
 
 use crate::{
@@ -324,7 +324,7 @@ fn restore<F: Frame>(frame: &mut F, packet: &Plain, hop: bool) -> Option<()> {
     let mut to = packet.tuple;
     if reply_filter::may_be(&packet.tuple) {
         (service, backend) = flow::find_reply(headers, flow::now(), &mut to)?;
-        if trip::has(to.dst_port) {
+        if path_probe::has(to.dst_port) {
             return None;
         }
     } else if packet.is_tcp() && pod_ip::restores(primary) {
@@ -401,7 +401,7 @@ fn hand_over(
 ) -> Option<u32> {
     let hop = next_hop_cache::to_backend(ctx, packet, id)?;
     let from = mac(ctx.view, 6)?;
-    if hop & hop::TUNNEL != 0 {
+    if hop & next_hop::TUNNEL != 0 {
         let is_there = packet.tuple.src.difference(&backend.via) == 0;
         if is_there || is_handed(from) {
             return None;
@@ -409,7 +409,7 @@ fn hand_over(
         packet.describe(Headers::of(Hook::Xdp).ok()?);
         let work = Work::of(Hook::Xdp).ok()?;
         (work.hop, work.returns) = (backend.via.by_words(), 0);
-        return link(ctx.view, hop & !hop::TUNNEL, own).then_some(WRAP);
+        return link(ctx.view, hop & !next_hop::TUNNEL, own).then_some(WRAP);
     }
     // To where it comes from it takes another way, and what a peer handed over stays here.
     if from == hop || is_handed(from) {

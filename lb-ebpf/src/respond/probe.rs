@@ -1,7 +1,7 @@
 //! Round trips, see [`lb_common::trip`].
 
 use aya_ebpf::{bindings::BPF_F_INGRESS, helpers::generated::bpf_redirect};
-use lb_common::trip;
+use lb_common::path_probe;
 
 use crate::packet::{
     frame::Frame,
@@ -13,7 +13,7 @@ use crate::packet::{
 #[inline(always)]
 pub fn begin<F: Frame>(frame: &mut F) -> Option<i32> {
     let ctx = frame.context();
-    if ctx.view.load::<u16>(12)? != trip::ETHER_TYPE.to_be() {
+    if ctx.view.load::<u16>(12)? != path_probe::ETHER_TYPE.to_be() {
         return None;
     }
     let version = ctx.view.load::<u8>(ETH_LEN)? >> 4;

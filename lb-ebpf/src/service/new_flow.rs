@@ -2,7 +2,7 @@
 
 use lb_common::{
     Addr, AddressUse, Backend, BackendId, Mode, NodePortUse, Slot, SlotTable, SnatSource, Tuple,
-    Verdict, service::handover_table, trip,
+    Verdict, path_probe, service::handover_table,
 };
 
 use crate::{
@@ -252,7 +252,7 @@ pub fn begin(headers: &Headers, arrival: &Arrival, search: &mut Search) -> Resul
         // No turn is taken.
         Some(_) => 0,
         // A trip takes nobody's turn.
-        None if turns && trip::has(headers.tuple.src_port) => {
+        None if turns && path_probe::has(headers.tuple.src_port) => {
             let port = u32::from(headers.tuple.src_port.get());
             now.wrapping_add(port) % table.len().max(1)
         }

@@ -5,11 +5,11 @@
 //! tell any from outside, so the few states of an active session are here.
 
 pub mod bfd;
-mod count;
+mod counters;
 mod message;
 mod neighbour;
 mod session;
-mod signature;
+mod tcp_md5;
 
 use std::{
     collections::BTreeMap,
@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 use tokio::{sync::watch, task::JoinHandle, time::timeout};
 
 use self::bfd::{DetectionStatus, Detector};
-pub use self::count::MessageCounts;
+pub use self::counters::MessageCounts;
 
 /// How long sessions may take to end.
 const FAREWELL: Duration = Duration::from_secs(1);

@@ -30,7 +30,7 @@ use super::{
     lock,
     message::{self, Terms},
     neighbour,
-    signature::sign,
+    tcp_md5::sign,
 };
 
 /// How long a router may take to answer before a session has begun.

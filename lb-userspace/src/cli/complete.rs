@@ -18,7 +18,7 @@ use clap_complete::{
 use super::Cli;
 use crate::{
     control::{Reply, Request, client},
-    observe::dashboard::words::counted,
+    observe::dashboard::format::counted,
 };
 
 /// The variable by which the scripts ask.

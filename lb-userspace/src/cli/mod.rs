@@ -5,7 +5,7 @@ mod check;
 mod complete;
 mod controller;
 mod dirs;
-mod elected;
+mod election_report;
 mod in_cluster;
 mod man;
 mod owner;
@@ -348,7 +348,7 @@ fn explain(run_dir: &Path, question: Question, format: Format) -> anyhow::Result
             control::client::call(run_dir, &Request::Owner { ip, nodes: None })?
         && !owner.services.is_empty()
     {
-        println!("announced: {}", elected::announcer(&owner));
+        println!("announced: {}", election_report::announcer(&owner));
     }
     Ok(exit)
 }

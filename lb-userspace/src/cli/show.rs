@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{
-    Format, elected,
+    Format, election_report,
     table::{print, table},
 };
 use crate::{
@@ -13,7 +13,7 @@ use crate::{
         Traffic,
     },
     ipam::{Count, PoolUse},
-    observe::dashboard::words::{counted, source_state, span},
+    observe::dashboard::format::{counted, source_state, span},
 };
 
 /// Prints a reply.
@@ -39,7 +39,7 @@ pub(super) fn reply(reply: &Reply, format: Format) -> anyhow::Result<()> {
         Reply::Services(services) => print_services(services),
         Reply::Backends(backends) => print_backends(backends),
         Reply::Pools(pools) => print_pools(pools),
-        Reply::Owner(it) => elected::print(it),
+        Reply::Owner(it) => election_report::print(it),
         Reply::Flows(flows) => print_flows(flows),
         // Nothing prints them alone.
         Reply::Connections(_) => {}

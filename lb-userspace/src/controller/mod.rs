@@ -7,12 +7,12 @@
 //! to say is compared with what they say. A write holds only for the version that was read: what
 //! somebody else wrote meanwhile comes by the watch, and is worked out again.
 
+mod agent_reports;
+mod cache;
 mod coexistence;
 mod gateways;
-mod lan;
 mod lease;
 mod plan;
-mod settled;
 mod write;
 
 use std::{
@@ -35,11 +35,11 @@ use tokio::{
 };
 
 use self::{
+    agent_reports::{Findings, LOOK, Lan},
+    cache::Settled,
     coexistence::{Coexistence, PoolWrites},
-    lan::{Findings, LOOK, Lan},
     lease::{Candidate, Seat},
     plan::Event,
-    settled::Settled,
     write::Writer,
 };
 use crate::{

@@ -5,7 +5,7 @@
 //! bytes of `sha256(node + "#" + address)`. The first one wins. So removing a loser changes
 //! nothing, and a new node takes an address only where it sorts first.
 
-mod subject;
+mod vip_group;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,7 +16,7 @@ use std::{
 use lb_model::{Node, TrafficPolicy};
 use sha2::{Digest, Sha256};
 
-pub use self::subject::{Advertised, Subject, subjects};
+pub use self::vip_group::{Advertised, Subject, subjects};
 
 /// The label by which a node asks to be left out.
 pub const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";

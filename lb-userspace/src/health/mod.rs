@@ -10,8 +10,8 @@
 //! that is down should look so, and a client that can go elsewhere should know.
 
 mod checker;
-mod ledger;
 mod probe;
+mod tracker;
 
 use std::net::SocketAddr;
 
@@ -19,7 +19,7 @@ use lb_model::{Condition, Desired, HealthCheck, ServiceName};
 
 pub use self::{
     checker::{Checker, Observation},
-    ledger::{Ledger, Vitals},
+    tracker::{Ledger, Vitals},
 };
 
 /// An endpoint of a service.

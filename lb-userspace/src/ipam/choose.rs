@@ -9,7 +9,7 @@ use kube_core::SelectorExt;
 use lb_common::Family;
 use lb_model::{AddressRange, Balancer, BalancerName, Desired, Pool, ServiceAllocation};
 
-use super::{Refusal, dhcp, holdings::Holdings};
+use super::{Refusal, dhcp, in_use::Holdings};
 
 /// What was found: addresses and the pool that they are of.
 pub(super) type Choice = (BTreeSet<IpAddr>, String);

@@ -8,13 +8,13 @@
 
 mod choose;
 mod dhcp;
-mod holdings;
+mod error;
+mod gossip;
+mod in_use;
 mod lease;
 mod ledger;
 mod prefix;
-mod refusal;
 mod run;
-mod told;
 mod usage;
 
 use std::{
@@ -28,10 +28,10 @@ use lb_model::{BalancerName, Desired, Frontend, ServiceName};
 
 pub use self::{
     dhcp::Lessee,
+    error::Refusal,
+    gossip::{Heard, NoEntry, Told},
     lease::DhcpLease,
     ledger::{Entry, Ledger, REMEMBERED},
-    refusal::Refusal,
-    told::{Heard, NoEntry, Told},
     usage::{Count, PoolUse, usage},
 };
 

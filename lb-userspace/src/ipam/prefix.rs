@@ -11,7 +11,7 @@ use std::{
 
 use lb_model::{AddressRange, Balancer, Desired, Pool, is_suffix, prefix_of, with_prefix};
 
-use super::{Refusal, holdings::Holdings};
+use super::{Refusal, in_use::Holdings};
 
 /// What is wanted, with suffixes in the place of addresses of such pools.
 pub(super) fn take_off(desired: &Desired) -> Cow<'_, Desired> {

@@ -12,7 +12,7 @@ use lb_model::{
 };
 use proptest::prelude::*;
 
-use super::{Assignment, Authority, Ledger, assign, holdings::apart};
+use super::{Assignment, Authority, Ledger, assign, in_use::apart};
 
 const V4: Family = Family::V4;
 const V6: Family = Family::V6;

@@ -11,7 +11,7 @@ use super::{
     Assignment, Authority, Change, Displaced, Entry, Ledger, Refusal,
     choose::{self, Chooser},
     dhcp,
-    holdings::{Holdings, terms},
+    in_use::{Holdings, terms},
     prefix,
 };
 

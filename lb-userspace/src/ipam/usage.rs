@@ -10,7 +10,7 @@ use lb_model::{AddressRange, BalancerName, Pool};
 use lb_node::dhcp::mac_of;
 use serde::{Deserialize, Serialize};
 
-use super::{Assignment, choose::is_buggy, holdings::Holdings};
+use super::{Assignment, choose::is_buggy, in_use::Holdings};
 
 /// Addresses by family.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -13,10 +13,10 @@
 //! ```
 
 mod features;
-mod keeper;
+mod gossip_loop;
 mod key;
+mod member_state;
 mod transport;
-mod words;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,12 +31,12 @@ use std::{
 use nix::unistd::{AccessFlags, access};
 use tokio::sync::watch;
 
-use self::keeper::Keeper;
+use self::gossip_loop::Keeper;
 pub use self::{
     features::{Feature, Features},
     key::{Key, KeyError},
+    member_state::Words,
     transport::Counters,
-    words::Words,
 };
 
 /// The port of gossip unless told otherwise.
@@ -194,7 +194,7 @@ impl Membership {
             pulse: pulse_receiver,
             renew: Box::new(renew),
         };
-        let thread = keeper::spawn(keeper, options, Arc::clone(&counters))?;
+        let thread = gossip_loop::spawn(keeper, options, Arc::clone(&counters))?;
         Ok(Self {
             view: view_receiver,
             words,

@@ -76,16 +76,16 @@ kernel! {
 #[allow(clippy::expect_used, dead_code)]
 mod wire;
 
-mod answer;
+mod address_resolution;
 mod atomic;
+mod checksums;
 mod control;
+mod error_responses;
 mod machine;
 mod manifests;
 mod properties;
-mod questions;
-mod sums;
+mod reference_parser;
 mod view;
-mod witness;
 
 pub(crate) use machine::{EbpfContext, Global, btf_maps, helpers, macros, programs};
 

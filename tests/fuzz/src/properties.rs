@@ -3,7 +3,9 @@
 use lb_common::{Addr, Family, Port, Protocol, Tuple, Verdict};
 
 use crate::{
-    answer,
+    address_resolution,
+    checksums::{self, Sum},
+    error_responses,
     machine::{self, programs},
     packet::{
         frame::Frame,
@@ -12,12 +14,10 @@ use crate::{
         tc::TcFrame,
         xdp::XdpFrame,
     },
-    questions,
+    reference_parser,
     respond::{icmp, refuse},
-    sums::{self, Sum},
     support::scratch::Work,
     wire::{address_offsets, put_ip},
-    witness,
 };
 
 /// Bytes before the frame in the input of a run.
@@ -78,7 +78,7 @@ pub fn check(data: &[u8]) {
         prefix: &prefix[1..],
         frame,
     };
-    questions::check(input.frame, input.repair);
+    address_resolution::check(input.frame, input.repair);
     // Not all that is parsed is rewritten, and not all is parsed.
     let Some(packet) = Packet::new(&input) else {
         return;
@@ -91,7 +91,7 @@ impl Packet {
     fn new(input: &Input<'_>) -> Option<Self> {
         let mut bytes = input.frame.to_vec();
         let headers = read::<XdpFrame>(&bytes);
-        if let Some(packet) = witness::Packet::read(&bytes) {
+        if let Some(packet) = reference_parser::Packet::read(&bytes) {
             match &headers {
                 Ok(headers) if headers.payload == Payload::Ports => {
                     assert!(packet.agrees(headers), "{bytes:02x?}");
@@ -102,9 +102,9 @@ impl Packet {
             }
         }
         let headers = headers.ok()?;
-        let sums = sums::all(&bytes, &headers);
+        let sums = checksums::all(&bytes, &headers);
         if input.repair {
-            sums::repair(&mut bytes, &sums);
+            checksums::repair(&mut bytes, &sums);
         }
         Some(Self {
             to: target(input.prefix, &headers.tuple),
@@ -142,9 +142,9 @@ impl Packet {
             put_ports(&mut expected, self.headers.l4(), &self.to);
         }
         self.put_ttl(&mut expected, self.headers.ttl - u8::from(self.hop));
-        sums::compare(&self.bytes, &expected, &after, &self.sums);
+        checksums::compare(&self.bytes, &expected, &after, &self.sums);
         if self.valid
-            && let Some(packet) = witness::Packet::read(&after)
+            && let Some(packet) = reference_parser::Packet::read(&after)
         {
             assert!(packet.is_valid(), "{after:02x?}");
         }
@@ -152,7 +152,7 @@ impl Packet {
         let back = made(&after, to(self.headers.tuple, false));
         let mut expected = self.bytes.clone();
         self.put_ttl(&mut expected, self.headers.ttl - u8::from(self.hop));
-        sums::compare(&self.bytes, &expected, &back, &self.sums);
+        checksums::compare(&self.bytes, &expected, &back, &self.sums);
     }
 
     /// Outer and quoted packet change alike, with the checksums of both.
@@ -169,7 +169,7 @@ impl Packet {
         self.put(&mut expected, self.headers.quoted_l3(), &quoted);
         put_ports(&mut expected, self.headers.quoted_l4(), &quoted);
         self.put_ttl(&mut expected, self.headers.ttl - u8::from(self.hop));
-        sums::compare(&self.bytes, &expected, &after, &self.sums);
+        checksums::compare(&self.bytes, &expected, &after, &self.sums);
     }
 
     /// The reply to a ping is the ping, but for its direction, its type and a TTL of 64.
@@ -187,7 +187,7 @@ impl Packet {
             Family::V4 => 0,
             Family::V6 => 129,
         };
-        sums::compare(&self.bytes, &expected, &after, &self.sums);
+        checksums::compare(&self.bytes, &expected, &after, &self.sums);
     }
 
     fn refused<F: Hooked>(&self) {
@@ -196,13 +196,13 @@ impl Packet {
         });
         if let Some(answer) = self.answer(outcome) {
             if self.headers.is_tcp() {
-                answer::reset(&self.bytes, &self.headers, &answer);
+                error_responses::reset(&self.bytes, &self.headers, &answer);
             } else {
                 let kind = match self.to.family() {
                     Family::V4 => [3, 3],
                     Family::V6 => [1, 4],
                 };
-                answer::error(&self.bytes, &self.headers, &answer, kind, 0);
+                error_responses::error(&self.bytes, &self.headers, &answer, kind, 0);
             }
         }
     }
@@ -219,13 +219,13 @@ impl Packet {
                 Family::V4 => [3, 4],
                 Family::V6 => [2, 0],
             };
-            answer::error(&self.bytes, &self.headers, &answer, kind, mtu.into());
+            error_responses::error(&self.bytes, &self.headers, &answer, kind, mtu.into());
         }
     }
 
     /// What a packet was answered with; none where there was a reason not to.
     fn answer(&self, outcome: Result<Vec<u8>, Verdict>) -> Option<Vec<u8>> {
-        let silent = answer::must_not_be(&self.headers);
+        let silent = error_responses::must_not_be(&self.headers);
         match outcome {
             Ok(answer) => {
                 assert!(!silent, "{:02x?} was answered", self.bytes);

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use crate::error::{Error, Result};
 use crate::manifests::Manifests;
-use crate::naru::Naru;
+use crate::naru_cli::Naru;
 use crate::netns::NetNs;
 use crate::process::Process;
 use crate::topology::UPLINK;

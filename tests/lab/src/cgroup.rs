@@ -10,7 +10,7 @@ use std::{
 
 use crate::{
     error::{Error, Result},
-    tool::run,
+    host_command::run,
     wait::until,
 };
 

@@ -14,7 +14,7 @@ use ipnet::Ipv4Net;
 use crate::{
     cluster::write_private,
     error::{Error, Result},
-    families::{IpFamilies, listed},
+    ip_families::{IpFamilies, listed},
     netns::NetNs,
     process::Process,
 };

@@ -11,7 +11,7 @@ use std::thread;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
-use crate::{gate, registry};
+use crate::{cleanup_lock, registry};
 
 /// The exit code after an interrupt, as shells report it for SIGINT.
 pub const EXIT_CODE: i32 = 130;
@@ -29,7 +29,7 @@ pub(crate) fn watch() {
 
 fn clean_after(mut signals: Signals) {
     signals.forever().next();
-    let _closed = gate::close();
+    let _closed = cleanup_lock::close();
     eprintln!("\nlab: interrupted, cleaning up");
     registry::clean_all();
     std::process::exit(EXIT_CODE);

@@ -9,7 +9,7 @@ use std::thread;
 use nix::sched::{CloneFlags, setns};
 
 use crate::error::{Error, Result};
-use crate::tool::{feed, run, tool};
+use crate::host_command::{feed, run, tool};
 
 /// Where `ip netns` keeps its namespaces.
 pub(crate) const DIR: &str = "/run/netns";

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use crate::error::{Error, Result};
-use crate::families::twin;
+use crate::ip_families::twin;
 use crate::netns::NetNs;
 use crate::nginx;
 use crate::process::Process;

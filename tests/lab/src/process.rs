@@ -11,10 +11,10 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
+use crate::cleanup_lock;
 use crate::error::{Error, Result};
-use crate::gate;
+use crate::host_command::not_started;
 use crate::netns::NetNs;
-use crate::tool::not_started;
 use crate::wait::until;
 
 /// So much of a log is told where something goes wrong.
@@ -52,7 +52,7 @@ impl Process {
 
     /// Runs this command as it.
     pub(crate) fn launch(&self, command: &mut Command) -> Result<()> {
-        let _gate = gate::hold();
+        let _gate = cleanup_lock::hold();
         let log = File::options().create(true).append(true).open(&self.log);
         let both = log.and_then(|log| Ok((log.try_clone()?, log)));
         let (out, err) = both.map_err(Error::io(self.log.display()))?;

@@ -30,8 +30,8 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, getpid};
 
 use crate::error::{Error, Result};
-use crate::tool::{feed_now, tool};
-use crate::{cgroup, gate, netns};
+use crate::host_command::{feed_now, tool};
+use crate::{cgroup, cleanup_lock, netns};
 
 const RUN: &str = "/run/naru-lab";
 /// Container images are too large for `/run`, which is in memory on most machines.
@@ -51,7 +51,7 @@ pub(crate) struct LabId {
 impl LabId {
     /// Takes a fresh id, recorded before anything is made under it.
     pub(crate) fn claim() -> Result<Self> {
-        let _gate = gate::hold();
+        let _gate = cleanup_lock::hold();
         let _turn = turn()?;
         let id = fresh_id();
         let record = record(&id);
@@ -98,7 +98,7 @@ impl LabId {
 
     /// Removes everything, and says what could not be removed.
     pub(crate) fn remove(&self) -> Result<()> {
-        let _gate = gate::hold();
+        let _gate = cleanup_lock::hold();
         match live().remove(&self.id) {
             true => clean(&self.id),
             false => Ok(()),
@@ -117,7 +117,7 @@ impl Drop for LabId {
 /// Removes what labs whose owner is dead have left; gives back their ids. Every lab does
 /// this when it starts. What cannot be removed is told on stderr and left for next time.
 pub fn sweep() -> Result<Vec<String>> {
-    let _gate = gate::hold();
+    let _gate = cleanup_lock::hold();
     let _turn = turn()?;
     let mut swept = Vec::new();
     for id in known_ids()? {

@@ -7,7 +7,7 @@ use std::net::Ipv4Addr;
 use ipnet::Ipv4Net;
 
 use crate::error::{Error, Result};
-use crate::families::IpFamilies;
+use crate::ip_families::IpFamilies;
 
 /// The name of the LAN interface on nodes and clients.
 pub const UPLINK: &str = "eth0";

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::arping::Arping;
 use crate::cluster::{Cluster, Condition};
 use crate::error::Result;
-use crate::held::{Connection, HeldOpen};
+use crate::long_lived::{Connection, HeldOpen};
 use crate::prober::{Ports, Prober};
 use crate::timeline::{ArpReplies, Requests};
 

@@ -4,7 +4,7 @@ use std::{thread::sleep, time::Duration};
 
 use naru_lab::{Kube, KubeOptions};
 
-use crate::scene::{external_ip, given, kill_leader, kubectl, options, wait};
+use crate::harness::{external_ip, given, kill_leader, kubectl, options, wait};
 
 fn pool(kube: &Kube, name: &str, addresses: &str) {
     let pool = format!(

@@ -6,11 +6,11 @@ use std::{collections::BTreeMap, fs, path::Path};
 use naru_lab::KubeOptions;
 use serde_json::Value;
 
-use self::desk::{Desk, NAMESPACE};
-use crate::scene::{POOL, naru, options, wait};
+use self::deploy_env::{Desk, NAMESPACE};
+use crate::harness::{POOL, naru, options, wait};
 
 mod api_server;
-mod desk;
+mod deploy_env;
 mod image;
 mod kube_proxy;
 mod lifecycle;

@@ -11,15 +11,15 @@
     unreachable_pub
 )]
 
-mod scene;
+mod harness;
 
 mod addresses;
-mod asked;
-mod changing;
+mod api_watch;
+mod bgp;
 mod deploy;
-mod figures;
-mod following;
+mod dynamic_pools;
+mod health_node_port;
 mod metallb;
 mod neighbours;
-mod routers;
+mod performance;
 mod tutorials;

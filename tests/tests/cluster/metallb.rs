@@ -11,7 +11,7 @@ use std::{
 use naru_lab::{Arping, Background, IpFamilies, Kube, KubeOptions, KubeProxy, Topology, UPLINK};
 use serde_json::json;
 
-use crate::scene::{NODES, field, figure, given, kubectl, options, rolled_out, wait};
+use crate::harness::{NODES, field, figure, given, kubectl, options, rolled_out, wait};
 
 const POOLS: &str = "
 apiVersion: metallb.io/v1beta1

@@ -11,7 +11,7 @@ use naru_lab::Kube;
 
 use crate::{
     example, install,
-    scene::{kubectl, options},
+    scenario::{kubectl, options},
 };
 
 /// Tests of these profiles that need a working HTTP or HTTPS listener.

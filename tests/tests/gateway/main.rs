@@ -12,8 +12,8 @@
 
 // This tier uses a part of it.
 #[allow(dead_code)]
-#[path = "../cluster/scene.rs"]
-mod scene;
+#[path = "../cluster/harness.rs"]
+mod scenario;
 
 mod conformance;
 mod walkthrough;
@@ -43,7 +43,7 @@ fn install(kube: &Kube, variable: &str) {
         kube.plane()
             .kubectl(&["apply", "--server-side", "-f", &file])
             .unwrap();
-        scene::wait("the kind is served", || {
+        scenario::wait("the kind is served", || {
             // This renews the versions in kubectl's cache.
             kube.kubectl("api-resources").is_ok() && kube.kubectl(&format!("get {kind}")).is_ok()
         });

@@ -4,7 +4,7 @@ use naru_lab::Kube;
 
 use crate::{
     example, install,
-    scene::{answering, class_room, expose, field, kubectl, load, none_failed, scale, wait},
+    scenario::{answering, class_room, expose, field, kubectl, load, none_failed, scale, wait},
 };
 
 const ROLES: [&str; 2] = [

@@ -11,9 +11,10 @@ use libtest_mimic::Failed;
 use naru_lab::Http;
 
 use crate::{
-    machine::{self, Machine, active_cable, inside},
-    node_agent, requests,
-    site::{self, Site},
+    network::{self, Machine, active_cable, inside},
+    node_agent,
+    paths::{self, Site},
+    requests,
 };
 
 /// How long the load goes on on each side of the cut.
@@ -22,11 +23,11 @@ const WHILE: Duration = Duration::from_secs(2);
 const PATIENCE: Duration = Duration::from_secs(10);
 
 pub(crate) fn vlan() -> Result<(), Failed> {
-    carries(&site::VLAN, &crate::machine().vlan)
+    carries(&paths::VLAN, &crate::machine().vlan)
 }
 
 pub(crate) fn bond() -> Result<(), Failed> {
-    carries(&site::BOND, machine::BOND)
+    carries(&paths::BOND, network::BOND)
 }
 
 pub(crate) fn tunnel() -> Result<(), Failed> {
@@ -35,14 +36,14 @@ pub(crate) fn tunnel() -> Result<(), Failed> {
         agent.packets("xdp", "forward_nat")
     };
     let before = by_xdp();
-    carries(&site::TUNNEL, machine::TUNNEL)?;
+    carries(&paths::TUNNEL, network::TUNNEL)?;
     // The card could send, the tunnel cannot.
     assert_eq!(by_xdp(), before);
     Ok(())
 }
 
 pub(crate) fn ipip() -> Result<(), Failed> {
-    carries(&site::IPIP, machine::IPIP)
+    carries(&paths::IPIP, network::IPIP)
 }
 
 /// TCP and UDP in turn, to servers on the node and one elsewhere, where TC does the work.
@@ -51,7 +52,7 @@ fn carries(site: &Site, device: &str) -> Result<(), Failed> {
     let agent = node_agent::on_all(machine);
     let attachment = agent.attachment(device);
     assert_eq!(attachment["native"], false, "{attachment}");
-    assert_eq!(attachment["tc"], machine::tc_of_this_kernel());
+    assert_eq!(attachment["tc"], network::tc_of_this_kernel());
     // The first packet to a neighbour that is not known waits for ARP; its turn counts.
     requests::by_tcp(machine, site, 3);
     let count = |verdict| agent.packets("tc-ingress", verdict);
@@ -78,7 +79,7 @@ pub(crate) fn cut() -> Result<(), Failed> {
     // whatever way they came.
     let way = format!("{direct}/32 via 192.168.59.101 src 192.168.59.102");
     machine.client.ip(&format!("route add {way}"));
-    let balanced = format!("http://{}/", site::BOND.vip);
+    let balanced = format!("http://{}/", paths::BOND.vip);
     let plain = format!("http://{direct}:{port}/");
     let stop = AtomicBool::new(false);
     let (lost, lost_plainly) = thread::scope(|scope| {

@@ -18,13 +18,13 @@
 //! Behind each way the client has another server, at .102, and 10.245.2.2 for VXLAN.
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)]
 
-mod card;
 mod devices;
-mod machine;
+mod network;
+mod nic;
 mod node_agent;
+mod paths;
 mod requests;
 mod sctp;
-mod site;
 mod sockets;
 mod verifier;
 mod vrf;
@@ -34,7 +34,7 @@ use std::{process::ExitCode, sync::OnceLock};
 use libtest_mimic::{Arguments, Failed};
 use naru_tests::trials;
 
-use crate::machine::Machine;
+use crate::network::Machine;
 
 /// Set by the guest's script. Anywhere else this program would take the machine's own
 /// network cards.
@@ -45,7 +45,7 @@ type Case = (&'static str, fn() -> Result<(), Failed>);
 
 /// All cases; those that share an agent one after the other.
 const CASES: [Case; 11] = [
-    ("TCP and UDP in turn by native XDP", card::by_native_xdp),
+    ("TCP and UDP in turn by native XDP", nic::by_native_xdp),
     (
         "the verifier accepts every program with room to spare",
         verifier::counts,
@@ -79,7 +79,7 @@ const CASES: [Case; 11] = [
 /// For `cargo xtask test --all`: an agent of its own, which takes a minute to load its programs.
 const RARE: Case = (
     "TCP and UDP in turn by generic XDP and filters of clsact",
-    card::by_generic_xdp,
+    nic::by_generic_xdp,
 );
 
 fn main() -> ExitCode {

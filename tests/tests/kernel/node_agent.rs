@@ -17,8 +17,8 @@ use naru::control::{
 use serde_json::Value;
 
 use crate::{
-    machine::{self, Machine, PATIENCE, binary},
-    site,
+    network::{self, Machine, PATIENCE, binary},
+    paths,
 };
 
 const PINS: &str = "/sys/fs/bpf/naru-kernel";
@@ -50,12 +50,12 @@ impl Deref for Running {
 
 /// An agent on the card alone, with further arguments.
 pub(crate) fn on_card(machine: &Machine, args: &[&str]) -> Running {
-    let vip = site::CARD.vip;
+    let vip = paths::CARD.vip;
     let mut all = vec!["--interface".to_owned(), machine.uplink.clone()];
     for vip in [format!("{vip}:80"), format!("{vip}:80/udp")] {
         all.extend(["--vip".to_owned(), vip]);
     }
-    for (_, address) in site::CARD.servers {
+    for (_, address) in paths::CARD.servers {
         all.extend(["--backend".to_owned(), address.to_owned()]);
     }
     all.extend(args.iter().map(|&arg| arg.to_owned()));
@@ -64,15 +64,15 @@ pub(crate) fn on_card(machine: &Machine, args: &[&str]) -> Running {
 
 /// An agent on every device, for all sites and for the processes of the cgroup.
 pub(crate) fn on_all(machine: &Machine) -> Running {
-    fs::write(CONFIGURATION, site::configuration()).unwrap();
+    fs::write(CONFIGURATION, paths::configuration()).unwrap();
     fs::create_dir_all(CGROUP).unwrap();
     let mut args = vec!["--config", CONFIGURATION, "--cgroup", CGROUP];
     for name in [
         &machine.uplink,
         &machine.vlan,
-        machine::BOND,
-        machine::TUNNEL,
-        machine::IPIP,
+        network::BOND,
+        network::TUNNEL,
+        network::IPIP,
     ] {
         args.extend(["--interface", name]);
     }

@@ -8,8 +8,8 @@ use std::{
 };
 
 use crate::{
-    machine::{Machine, inside},
-    site::Site,
+    network::{Machine, inside},
+    paths::Site,
 };
 
 /// Longer than a segment takes to be sent again.

@@ -14,9 +14,10 @@ use naru_tests::Netns;
 use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::{
-    machine::{Machine, inside},
-    node_agent, requests,
-    site::{self, SCTP_PORT, SCTP_SERVERS, Site},
+    network::{Machine, inside},
+    node_agent,
+    paths::{self, SCTP_PORT, SCTP_SERVERS, Site},
+    requests,
 };
 
 /// The number of the protocol.
@@ -30,7 +31,7 @@ const LENGTH: usize = 20_000;
 
 pub(crate) fn by_card() -> Result<(), Failed> {
     let machine = crate::machine();
-    associate(machine, BY_CARD, &site::CARD, "xdp");
+    associate(machine, BY_CARD, &paths::CARD, "xdp");
     let before = checksum_errors(machine);
     // So these kernels do check: what is wrong when it is sent is wrong when it arrives.
     inside(&machine.client, || (0..2).for_each(send_broken));
@@ -45,7 +46,7 @@ pub(crate) fn by_card() -> Result<(), Failed> {
 }
 
 pub(crate) fn by_bond() -> Result<(), Failed> {
-    associate(crate::machine(), BY_BOND, &site::BOND, "tc-ingress");
+    associate(crate::machine(), BY_BOND, &paths::BOND, "tc-ingress");
     Ok(())
 }
 
@@ -144,7 +145,7 @@ fn send_broken(number: u16) {
     packet.extend([0, 0, 0, 1, 0, 1, 0, 0, 0, 1, 0, 1, 0, 0, 0, 1]);
     let socket = socket(Type::RAW);
     socket.bind(&at(BY_CARD, 0)).unwrap();
-    socket.send_to(&packet, &at(site::CARD.vip, 0)).unwrap();
+    socket.send_to(&packet, &at(paths::CARD.vip, 0)).unwrap();
 }
 
 /// Packets that the servers' kernels found to have a wrong checksum.

@@ -9,10 +9,10 @@ use std::{
 use libtest_mimic::Failed;
 
 use crate::{
-    machine::inside,
+    network::inside,
     node_agent::{self, CGROUP},
+    paths::CARD,
     requests,
-    site::CARD,
 };
 
 const ROOT: &str = "/sys/fs/cgroup";

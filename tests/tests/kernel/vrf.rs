@@ -10,7 +10,7 @@ use std::{
 use libtest_mimic::Failed;
 use naru_tests::{Netns, ip};
 
-use crate::{machine::PATIENCE, node_agent, site};
+use crate::{network::PATIENCE, node_agent, paths};
 
 const BIRD: &str = "\
 router id 192.168.61.1;
@@ -69,7 +69,7 @@ pub(crate) fn a_router_learns() -> Result<(), Failed> {
         let output = inside(client, &args).output().unwrap();
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
-    let vip = site::CARD.vip;
+    let vip = paths::CARD.vip;
     wait("the router has the route", || {
         let routes = says("show route");
         routes.contains(&format!("{vip}/32")) && routes.contains("via 192.168.61.101 on spine")

@@ -6,7 +6,7 @@ use naru_lab::{Lab, Manifests, NetNs, ServiceSpec, TUNNEL, Topology, UPLINK};
 use serde_json::json;
 
 use crate::{
-    agent_gone::Busy,
+    agent_restart::Busy,
     capture::Capture,
     probe,
     scene::{

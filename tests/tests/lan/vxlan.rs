@@ -8,7 +8,7 @@ use nix::errno::Errno;
 use serde_json::json;
 
 use crate::{
-    agent_gone::Busy,
+    agent_restart::Busy,
     probe,
     scene::{
         CLIENT_ADDRESS, NODE, SERVICE, Scene, TUNNEL_ADDRESS, VIP, assert_says, rows, text, wait,

@@ -15,21 +15,21 @@
 //! with `0x`) runs one again, `NARU_MODEL_PACKETS` says how many packets.
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)]
 
+mod agent_maps;
 mod cases;
 #[path = "../common/mod.rs"]
 mod common;
 mod generate;
+mod harness;
+mod loaded_program;
 mod node;
 mod reference;
 mod rng;
 mod run;
-mod said;
-mod scene;
+mod scenario;
 mod setup;
 mod shrink;
-mod subject;
 mod tables;
-mod trial;
 
 use std::{
     env,
@@ -41,7 +41,7 @@ use std::{
 use libtest_mimic::{Arguments, Failed, Trial};
 use naru_tests::trials;
 
-use crate::{common::wire, trial::Bench};
+use crate::{common::wire, harness::Bench};
 
 /// The seed of the run that is the same everywhere.
 const SEED: u64 = 0x6e61_7275;

@@ -11,10 +11,10 @@ use lb_common::{Hook, Verdict, config::REFUSALS_PER_SECOND, verdict::Fate};
 
 use crate::{
     common::program::difference,
+    loaded_program::{self, Made, Subject, Verdicts},
     node,
-    reference::{self, Input, Outcome, State, records},
-    scene::Step,
-    subject::{self, Made, Subject, Verdicts},
+    reference::{self, Input, Outcome, State, entries},
+    scenario::Step,
     wire::Tuple,
 };
 
@@ -70,7 +70,7 @@ impl Refused {
         }
         self.count += 1;
         if self.count > REFUSALS_PER_SECOND - 100 {
-            wait_for_next(subject::clock());
+            wait_for_next(loaded_program::clock());
         }
     }
 }
@@ -82,11 +82,11 @@ fn wait_for_next(now: u64) {
 
 /// The current tick, not about to end.
 fn tick() -> u32 {
-    let now = subject::clock();
+    let now = loaded_program::clock();
     if (now + MARGIN) >> TICK != now >> TICK {
         wait_for_next(now);
     }
-    (subject::clock() >> TICK) as u32
+    (loaded_program::clock() >> TICK) as u32
 }
 
 impl<'a> Run<'a> {
@@ -137,7 +137,7 @@ impl<'a> Run<'a> {
             now: tick(),
         };
         let made = self.subject.run(hook, input.device, frame);
-        if (subject::clock() >> TICK) as u32 != input.now {
+        if (loaded_program::clock() >> TICK) as u32 != input.now {
             return Err(Stopped::Ticked);
         }
         let choice = |tuple: &Tuple| self.subject.flow(tuple);
@@ -182,7 +182,7 @@ impl<'a> Run<'a> {
         // A cell has room for so many bits of a tick.
         let flows = self.state.flows.iter().map(|(tuple, flow)| {
             let expires = flow.expires & 0xff_ffff;
-            (*tuple, records::Flow { expires, ..*flow })
+            (*tuple, entries::Flow { expires, ..*flow })
         });
         self.same("flows", &flows.collect(), &self.subject.flows())?;
         self.same("replies", &self.state.replies, &self.subject.replies())?;

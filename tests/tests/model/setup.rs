@@ -10,7 +10,7 @@ use lb_model::{Condition, Endpoint, Frontend};
 
 use crate::{
     node,
-    scene::{Backend, Service, Share},
+    scenario::{Backend, Service, Share},
 };
 
 /// A service as the compiler takes it.

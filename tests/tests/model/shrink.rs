@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use crate::{
+    loaded_program::{Subject, takes},
     run::{self, Difference, Refused},
-    scene::{Service, Step},
-    subject::{Subject, takes},
+    scenario::{Service, Step},
 };
 
 /// No longer than this; what is found by then is small enough.

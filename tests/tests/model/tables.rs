@@ -14,7 +14,7 @@ use memmap2::{MmapOptions, MmapRaw};
 
 use crate::{
     common::program::Pins,
-    reference::records::{Flow, Seen},
+    reference::entries::{Flow, Seen},
     wire::Tuple,
 };
 

@@ -1,7 +1,7 @@
 //! Packets between peers: handed over as they are, delivered where they arrive, and never
 //! sent on from there.
 
-use crate::{errors::about_reply, prelude::*};
+use crate::{icmp_errors::about_reply, prelude::*};
 
 /// A service with one backend, which is on this node.
 fn on(node: &str, backend: &str) -> World {

@@ -73,11 +73,11 @@ pub(crate) fn cases() {
         world.untouched(TcEgress, &tcp(taken, REMOTE, SYN), NotOurs);
         assert_passes(&mut world, &tcp(REMOTE, taken, SYN | ACK), NotOurs);
         world.untouched(TcEgress, &tcp(taken, REMOTE, ACK), NotOurs);
-        assert_eq!(&crate::known::connect(&mut world, 0), free);
+        assert_eq!(&crate::nat_fast_path::connect(&mut world, 0), free);
         world.untouched(Xdp, &V4.segment(1, SYN), PortsExhausted);
         world.untouched(TcEgress, &tcp(taken, REMOTE, FIN | ACK), NotOurs);
         assert_passes(&mut world, &tcp(REMOTE, taken, FIN | ACK), NotOurs);
-        assert_eq!(&crate::known::connect(&mut world, 1), taken);
+        assert_eq!(&crate::nat_fast_path::connect(&mut world, 1), taken);
     });
     case("the stack's connection on the tuple of a nat flow gets another port").holds(|| {
         for side in SIDES {
@@ -180,7 +180,7 @@ pub(crate) fn cases() {
         let source = Snat::shared([192, 168, 56, 101].into(), 61_001..=61_100);
         let mut world = World::with_snat(&[service(&[WEB], &[REMOTE])], source);
         let mut open_and_close = |n| {
-            let source = crate::known::connect(&mut world, n);
+            let source = crate::nat_fast_path::connect(&mut world, n);
             world.answers(tcp(REMOTE, &source, FIN | ACK), WEB, &V4.client(n));
             world.goes_by_nat(Xdp, &V4.segment(n, FIN | ACK), REMOTE);
             source

@@ -19,40 +19,40 @@
 //! ```
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)]
 
-mod announce;
-mod cells;
+mod arp_ndp;
+mod clear_maps;
 mod clients;
 mod collisions;
 #[path = "../common/mod.rs"]
 mod common;
-mod direct;
 mod dsr;
-mod empty;
-mod errors;
-mod failing;
+mod failed_updates;
+mod fixtures;
+mod flow_state;
+mod flow_table;
 mod forward;
 mod fragments;
 mod frames;
-mod gone;
-mod hops;
+mod frontend_cache;
 mod host_flows;
+mod icmp_errors;
 mod ipv6;
-mod known;
-mod leave;
-mod near;
+mod nat_fast_path;
+mod next_hop_cache;
+mod pass_or_drop;
+mod pod_ip;
 mod pool;
-mod ports;
 mod prelude;
-mod primaries;
 mod programs;
 mod refuse;
-mod sides;
-mod slots;
-mod state;
-mod tables;
+mod removed_backends;
+mod snat_ports;
+mod stateless_flows;
+mod stateless_rev_nat;
+mod table_changes;
 mod takeover;
+mod test_node;
 mod tunnel;
-mod world;
 
 use std::{
     collections::BTreeSet,
@@ -103,7 +103,7 @@ fn main() -> ExitCode {
         arguments.test_threads.get_or_insert(2 * cores);
     }
     unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace of its own; run as root");
-    world::build_network();
+    test_node::build_network();
     // These need helpers of the kernel (next hops, checksums, room in a packet), which may differ
     // between kernels. The others need maps alone, or the same helpers.
     forward::cases();
@@ -120,26 +120,26 @@ fn main() -> ExitCode {
         fragments::cases();
     }
     if !some {
-        hops::cases();
+        next_hop_cache::cases();
         host_flows::cases();
         dsr::cases();
-        errors::cases();
-        announce::cases();
-        cells::cases();
+        icmp_errors::cases();
+        arp_ndp::cases();
+        flow_table::cases();
         clients::cases();
         collisions::cases();
-        leave::cases();
-        known::cases();
-        near::cases();
-        ports::cases();
-        state::cases();
-        gone::cases();
-        failing::cases();
-        slots::cases();
-        tables::cases();
+        pass_or_drop::cases();
+        nat_fast_path::cases();
+        frontend_cache::cases();
+        snat_ports::cases();
+        flow_state::cases();
+        removed_backends::cases();
+        failed_updates::cases();
+        stateless_flows::cases();
+        table_changes::cases();
         takeover::cases();
-        primaries::cases();
-        direct::cases();
+        stateless_rev_nat::cases();
+        pod_ip::cases();
     }
     let code = trials::run(&arguments, mem::take(&mut *CASES.lock().unwrap()));
     pool::drain();

@@ -20,7 +20,7 @@ use aya::maps::{Map, MapData, MapError, MapInfo, PerCpuArray, PerCpuValues};
 use lb_common::config::REFUSALS_PER_SECOND;
 use lb_node::datapath::{Datapath, GoneFlows, Options, Records};
 
-use crate::{common::program::Pins, empty};
+use crate::{clear_maps, common::program::Pins};
 
 static FREE: Mutex<Vec<Loaded>> = Mutex::new(Vec::new());
 
@@ -86,7 +86,7 @@ impl Loaded {
     /// Makes it what a newly loaded one is.
     fn empty(&mut self) {
         for map in self.maps() {
-            empty::empty(&map);
+            clear_maps::empty(&map);
         }
         self.datapath.start_over();
         assert_eq!(self.datapath.verdicts().unwrap(), [], "after emptying");
@@ -98,7 +98,7 @@ impl Loaded {
     fn maps(&self) -> Vec<MapInfo> {
         let entries = fs::read_dir(self.pins.maps()).unwrap();
         let pins: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
-        empty::maps_of_programs_that_use(&pins)
+        clear_maps::maps_of_programs_that_use(&pins)
     }
 }
 

@@ -5,4 +5,4 @@ pub(crate) use lb_common::{
     Verdict::{self, *},
 };
 
-pub(crate) use crate::{case, frames::*, sides::*, world::*};
+pub(crate) use crate::{case, fixtures::*, frames::*, test_node::*};

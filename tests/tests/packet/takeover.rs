@@ -5,7 +5,7 @@ use lb_common::Algorithm;
 
 use crate::{
     common::node::{find, is_at, neighbour_mac},
-    errors::about_reply,
+    icmp_errors::about_reply,
     prelude::*,
 };
 

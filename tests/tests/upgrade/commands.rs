@@ -12,7 +12,7 @@ use naru_tests::naru;
 use crate::{
     Release,
     formats::json_schema,
-    site::{Site, service},
+    testbed::{Site, service},
 };
 
 /// Flags whose default was changed on purpose. The old value must still be accepted.

@@ -14,7 +14,7 @@ use naru_tests::naru;
 
 use crate::{
     Release,
-    site::{Site, addresses, rows, service, wait_for, wait_until_equal},
+    testbed::{Site, addresses, rows, service, wait_for, wait_until_equal},
     traffic::{Target, Traffic},
 };
 

@@ -10,7 +10,7 @@
 )]
 
 mod formats;
-mod site;
+mod testbed;
 mod traffic;
 
 mod commands;

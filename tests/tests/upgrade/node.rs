@@ -8,7 +8,7 @@ use naru_tests::naru;
 use crate::{
     Release,
     formats::{METRICS, contains_state, json_schema, metrics_schema, pinned_maps, read_state},
-    site::{Site, addresses, rows, service, wait_for, wait_until_equal},
+    testbed::{Site, addresses, rows, service, wait_for, wait_until_equal},
     traffic::{Target, Traffic},
 };
 

@@ -11,7 +11,7 @@ use std::{
 use naru_lab::{Background, NetNs, Protocol};
 use socket2::{Domain, Socket, Type};
 
-use crate::site::wait_for;
+use crate::testbed::wait_for;
 
 /// The number of busy connections to each target, and of idle ones. A multiple of the pods, so that
 /// round robin reaches each.

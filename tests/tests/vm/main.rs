@@ -15,7 +15,7 @@ mod guest;
 mod hub;
 mod neighbours;
 mod service;
-mod site;
+mod vm_testbed;
 
 use std::{env, process::ExitCode, thread::sleep, time::Duration};
 
@@ -25,7 +25,7 @@ use naru_tests::trials;
 
 use crate::{
     guest::Guest,
-    site::{Request, site, tally},
+    vm_testbed::{Request, site, tally},
 };
 
 /// A case by its name.
@@ -88,7 +88,7 @@ fn main() -> ExitCode {
     arguments.test_threads = Some(1);
     let trials = CASES.map(|(name, case)| trials::trial(name, case)).into();
     let code = trials::run(&arguments, trials);
-    site::end();
+    vm_testbed::end();
     code
 }
 

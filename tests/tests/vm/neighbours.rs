@@ -8,7 +8,7 @@ use naru_lab::until;
 
 use crate::{
     guest::Guest,
-    site::{Site, site},
+    vm_testbed::{Site, site},
 };
 
 /// The time that agents on emulated machines get to notice a change.

@@ -7,7 +7,7 @@ use naru_lab::until;
 
 use crate::{
     guest::Guest,
-    site::{Site, site, tally},
+    vm_testbed::{Site, site, tally},
 };
 
 /// CAP_NET_ADMIN, CAP_NET_RAW, CAP_LEASE, CAP_PERFMON and CAP_BPF, by their bits.

@@ -2,7 +2,7 @@
 
 use std::{path::PathBuf, process::Command};
 
-use super::{item::Remedy, kernel_part::series};
+use super::{ebpf::series, prerequisite::Remedy};
 use crate::host;
 
 /// What `tests/controlplane` asks for.

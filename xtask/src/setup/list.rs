@@ -3,11 +3,11 @@
 use std::{env, fs, sync::LazyLock};
 
 use super::{
-    go,
-    item::{Item, Need, Remedy, Way},
-    kernel_part::{
+    ebpf::{
         bpf_linker, ebpf_clippy, ebpf_compiler, get_bpf_linker, get_ebpf_clippy, get_ebpf_compiler,
     },
+    go,
+    prerequisite::{Item, Need, Remedy, Way},
 };
 use crate::{
     arch::Arch,

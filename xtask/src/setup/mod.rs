@@ -4,10 +4,10 @@
 //! is missing where that is allowed, and print the commands where it is not.
 
 mod apt;
+mod ebpf;
 pub(crate) mod go;
-mod item;
-mod kernel_part;
 mod list;
+mod prerequisite;
 mod progress;
 
 use std::{process::ExitCode, time::Instant};
@@ -15,9 +15,9 @@ use std::{process::ExitCode, time::Instant};
 use anyhow::{Result, bail};
 use clap::ValueEnum;
 
-use item::Item;
-pub(crate) use item::Need;
 pub(crate) use list::ASSETS;
+use prerequisite::Item;
+pub(crate) use prerequisite::Need;
 pub(crate) use progress::run as show;
 
 pub(crate) const HELP: &str = "\

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fs, io::ErrorKind};
 
 use anyhow::{Context, Result};
 
-use super::{count::Tally, run::Run, tier::Tier};
+use super::{cargo_test::Run, results::Tally, tier::Tier};
 use crate::{controlplane, host, image};
 
 /// Those of Kubernetes' own tests that run in the tier `cluster`: a few of each kind, for some minutes.

@@ -7,7 +7,7 @@ use std::{env, process::Command};
 use anyhow::{Context, Result};
 use ebpf_toolchain::Toolchain;
 
-use super::count::Count;
+use super::results::Count;
 use crate::{
     docs, files,
     host::{self, status},

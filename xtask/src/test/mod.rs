@@ -1,15 +1,15 @@
 //! `cargo xtask test`: the tiers, and the account of them.
 
-mod again;
+mod cargo_test;
 mod cluster;
-mod count;
 mod debian;
 pub(crate) mod fuzz;
 pub(crate) mod kernel;
 pub(crate) mod lint;
-mod passed;
 mod releases;
-mod run;
+mod result_cache;
+mod results;
+mod retry;
 mod runner;
 mod tier;
 mod vm;
@@ -23,10 +23,10 @@ use std::{
 
 use anyhow::Result;
 
-pub(crate) use count::{Count, Tally};
+pub(crate) use results::{Count, Tally};
 pub(crate) use tier::Tier;
 
-use self::{passed::Inputs, tier::name};
+use self::{result_cache::Inputs, tier::name};
 use crate::{
     host,
     setup::{self, Need, Report},

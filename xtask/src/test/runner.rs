@@ -4,7 +4,9 @@ use std::{panic::resume_unwind, path::Path, thread};
 
 use anyhow::Result;
 
-use super::{cluster, count::Tally, fuzz, kernel, lint, releases, run::Run, tier::Tier, vm};
+use super::{
+    cargo_test::Run, cluster, fuzz, kernel, lint, releases, results::Tally, tier::Tier, vm,
+};
 use crate::host::{self, Privilege};
 
 impl Tier {

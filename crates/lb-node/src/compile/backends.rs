@@ -11,7 +11,7 @@ use lb_model::{Condition, Node};
 use super::{
     CompileError, Result,
     image::InUse,
-    parts::{Located, Part, PartName, Reach},
+    variants::{Located, Part, PartName, Reach},
 };
 
 /// What makes two endpoints the same backend, whichever services name them.

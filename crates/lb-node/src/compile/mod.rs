@@ -9,17 +9,17 @@
 //! A service of both families is two to the kernel, each with its own table, and so is
 //! one that serves packets by another policy than sockets of the node ([`parts`]).
 
-mod again;
+mod admission;
 mod backends;
-mod fit;
 pub mod image;
+mod incremental;
 mod maglev;
-mod parts;
-mod primaries;
 pub mod render;
 mod services;
 mod slots;
+mod stateless_rev_nat;
 mod topology;
+mod variants;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -40,15 +40,15 @@ use lb_common::{
 use lb_model::{Census, Desired, DeviceFacts, Service, ServiceName, Snat, Surroundings};
 
 pub use self::{
-    again::compile_again,
-    fit::{Fit, Lack, compile_fitting},
-    parts::is_here,
+    admission::{Fit, Lack, compile_fitting},
+    incremental::compile_again,
+    variants::is_here,
 };
 use self::{
     image::{InUse, MapImage, Network, spread},
     maglev::Tables,
-    parts::{Part, PartName, Parts},
     slots::Space,
+    variants::{Part, PartName, Parts},
 };
 
 /// What one compile leaves to the next. It decides how long that takes, never what comes of it.
@@ -156,7 +156,7 @@ fn whole<'a>(
         mut parts,
         owners,
         internal,
-    } = parts::parts(desired, surroundings, in_use)?;
+    } = variants::parts(desired, surroundings, in_use)?;
     let indices = services::indices(&parts, in_use)?;
     let former = backends::assign(&mut parts, &desired.nodes, in_use)?;
 
@@ -171,7 +171,7 @@ fn whole<'a>(
         (index, backend)
     });
     image.backends = spread(backends).collect();
-    image.primaries = primaries::primaries(&primaries::Reached {
+    image.primaries = stateless_rev_nat::primaries(&stateless_rev_nat::Reached {
         parts: &parts,
         owners: &owners,
         indices: &indices,
@@ -183,7 +183,7 @@ fn whole<'a>(
         // Ranges are for the service's own addresses, and for those of their family, as kube-proxy has
         // it.
         let own = service.frontends.contains(&frontend);
-        let node_port = parts::node_port_use(service, &frontend);
+        let node_port = variants::node_port_use(service, &frontend);
         if node_port != NodePortUse::NONE {
             image.node_ports.insert(key(&frontend), node_port);
         }
@@ -192,8 +192,8 @@ fn whole<'a>(
             .frontends
             .insert(key(&frontend), Entry::new(index, guarded));
     }
-    primaries::restore(&mut image);
-    primaries::record(&mut image, &parts);
+    stateless_rev_nat::restore(&mut image);
+    stateless_rev_nat::record(&mut image, &parts);
     for (frontend, name) in internal {
         image.internal.insert(key(&frontend), indices[&name]);
     }
@@ -274,7 +274,8 @@ fn place(
         let own: Vec<Slot> = chosen
             .iter()
             .map(|it| {
-                let unrecorded = computes && primaries::goes_alone(it.mode(), part.protocol);
+                let unrecorded =
+                    computes && stateless_rev_nat::goes_alone(it.mode(), part.protocol);
                 Slot::settled(it.id).recorded(hashed && !unrecorded)
             })
             .collect();

@@ -9,7 +9,7 @@ use super::{
     CompileError, Result,
     image::InUse,
     key,
-    parts::{Part, PartName},
+    variants::{Part, PartName},
 };
 
 /// Gives every part an index: the one its frontends have, else the lowest free one. What

@@ -8,7 +8,7 @@ use lb_model::{Condition, Surroundings};
 use super::{
     image::InUse,
     maglev::{Tables, Turns},
-    parts::{Located, Part},
+    variants::{Located, Part},
 };
 
 /// Length of a round-robin table beyond which weights are scaled down.

@@ -11,8 +11,8 @@ use proptest::prelude::*;
 
 use super::*;
 
-mod reach;
-mod room;
+mod capacity;
+mod forwarding_path;
 
 /// The services' own addresses, their cluster IPs, and their pods.
 const VIPS: [u8; 3] = [192, 0, 2];
@@ -337,7 +337,7 @@ fn an_index_goes_to_one_of_two_services_that_were_one() {
 
 #[test]
 fn what_does_not_fit_is_named_with_the_remedy() {
-    let desired = room::large(0..33);
+    let desired = capacity::large(0..33);
     let error = compile(&desired, &surroundings(), &InUse::default()).expect_err("full");
     let text = error.to_string();
     assert!(text.contains("65537 slots of default/s"), "{text}");

@@ -15,8 +15,8 @@ use lb_common::{
 
 use super::{
     Datapath, GoneFlows, Result, claims, clients,
-    difference::{Applied, Change, absent, differing},
-    generations::{Generations, slots},
+    diff::{Applied, Change, absent, differing},
+    drain_window::{Generations, slots},
     load::Maps,
 };
 use crate::compile::image::{Backends, InUse, MapImage, Network, spread};

@@ -11,10 +11,10 @@ use nix::time::{ClockId, clock_gettime};
 
 use super::{
     Datapath, DatapathError, Result,
-    difference::{absent, differing},
+    diff::{absent, differing},
     load::Maps,
     maps_dir,
-    words::Words,
+    mmap_array::Words,
 };
 use crate::announce::{ClaimCounts, Claims};
 

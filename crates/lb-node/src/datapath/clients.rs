@@ -8,9 +8,9 @@ use lb_common::{BackendId, Slot};
 
 use super::{
     Datapath, Result,
-    difference::{Applied, Change, differing},
+    diff::{Applied, Change, differing},
     load::Maps,
-    named::unless_gone,
+    named_map::unless_gone,
 };
 use crate::compile::image::Network;
 

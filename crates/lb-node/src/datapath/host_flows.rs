@@ -6,7 +6,9 @@ use std::path::Path;
 use aya::maps::{HashMap, MapData};
 use lb_common::{AddressUse, FlowState, Frontend, HostFlow, Port, Protocol, Tuple};
 
-use super::{Datapath, DatapathError, Records, Result, named::Named, read::now, words::Words};
+use super::{
+    Datapath, DatapathError, Records, Result, mmap_array::Words, named_map::Named, read::now,
+};
 use crate::{
     compile::image::MapImage,
     net::{self, Connection},

@@ -13,18 +13,17 @@ use aya::{
 use lb_common::{
     Addr, AddressUse, Affinity, Backend, Bucket, Claim, ClaimCount, Client, Device, Direct, Ends,
     Entry, Frontend, HostFlow, Near, NearFrontend, NodePortUse, Peer, Primary, ReplyBucket, Socket,
-    Stats, Trace, Tuple, VerdictCount,
-    cell::{self, WAYS, reply_buckets},
-    config, exceptions, filter, flow,
+    Stats, Trace, Tuple, VerdictCount, config, filter, flow,
+    flow_table::{self, WAYS, reply_buckets},
+    reply_filter,
 };
 use lb_model::causes;
 
 use super::{
-    DatapathError, GoneFlows, Options, Result, btf,
-    named::{Mirror, Named},
+    DatapathError, GoneFlows, Options, Result, btf, flow_maps,
+    mmap_array::Words,
+    named_map::{Mirror, Named},
     preflight::kernel_version,
-    records,
-    words::Words,
 };
 
 /// Directory of the pinned links, below the pin directory; it has no ABI version, since
@@ -73,7 +72,7 @@ const PINNED: [Pinned; 38] = [
     array::<u64>("PORT_CURSORS", config::MAX_BACKENDS),
     array::<[u32; config::MAX_VISITORS]>("VISITORS", 1),
     hash::<u32, Device>("DEVICES", config::MAX_DEVICES),
-    array::<[u8; exceptions::LEN]>("EXCEPTIONS", 1),
+    array::<[u8; reply_filter::LEN]>("EXCEPTIONS", 1),
     array::<u64>("ROUND", 1),
     array::<[u64; filter::LEN]>("FILTER", 1),
     array::<[Near; Near::LEN]>("NEAR", 1),
@@ -209,8 +208,8 @@ pub(super) fn load(object: &[u8], options: &Options, dir: &Path, dry_run: bool) 
     let dry_run = u8::from(dry_run);
     let leave_gone = u8::from(options.gone_flows == GoneFlows::Leave);
     let log_level = if options.log_packets { u8::MAX } else { 0 };
-    let pinned = records::pinned_buckets(dir)?;
-    let buckets = pinned.unwrap_or_else(|| cell::buckets(options.max_flows));
+    let pinned = flow_maps::pinned_buckets(dir)?;
+    let buckets = pinned.unwrap_or_else(|| flow_table::buckets(options.max_flows));
     let node = namespace();
     let weak_order = u8::from(!cfg!(target_arch = "x86_64"));
     let mut loader = EbpfLoader::new();
@@ -245,7 +244,7 @@ pub(super) fn load(object: &[u8], options: &Options, dir: &Path, dry_run: bool) 
 pub(super) fn draw_secret(dir: &Path) -> Result<()> {
     let secret = Words::open(dir, "SECRET")?;
     if secret.get(0) == 0 {
-        secret.set(0, records::random());
+        secret.set(0, flow_maps::random());
     }
     Ok(())
 }

@@ -7,32 +7,32 @@
 mod apply;
 mod attach;
 mod btf;
+mod caches;
 mod cgroup;
 mod claims;
 mod clients;
 mod clsact;
-mod difference;
+mod diff;
+mod drain_window;
 mod explain;
-mod filter;
-mod generations;
+mod flow_maps;
 pub mod heap;
-mod hops;
 mod host_flows;
 mod load;
-mod named;
+mod mmap_array;
+mod named_map;
+mod next_hops;
 mod offload;
 mod open;
 mod pins;
 mod preflight;
 mod read;
-mod records;
 mod socket;
+mod stale_sockets;
 mod steer;
-mod stranded;
 mod sweep;
 mod tc;
 mod unpin;
-mod words;
 
 use std::{
     fs::{self, DirBuilder},
@@ -50,17 +50,17 @@ pub use self::{
     attach::{AttachMode, Attachment},
     cgroup::{ConnectPrograms, find_cgroup2},
     claims::Lease,
-    difference::Applied,
+    diff::Applied,
+    drain_window::Unrecorded,
     explain::{Explanation, Probe, TestFrame},
-    generations::Unrecorded,
+    flow_maps::{Record, Records},
     load::for_this_kernel,
     offload::{Admissions, LocalPath},
     open::Datapath,
     preflight::preflight,
     read::FlowEntry,
-    records::{Record, Records},
+    stale_sockets::Stranded,
     steer::Steering,
-    stranded::Stranded,
     sweep::{Sweeper, Swept},
     tc::{TcKind, TcMode},
 };

@@ -22,8 +22,8 @@ use super::{
     Datapath, DatapathError, Options, Result,
     load::{TC_FROM_POD, TC_TO_POD, program, refused},
     maps_dir,
+    mmap_array::Words,
     tc::{TcKind, link},
-    words::Words,
 };
 use crate::net;
 

@@ -8,15 +8,14 @@ use lb_model::causes;
 use super::{
     DatapathError, Lock, Options, Result,
     apply::Live,
+    flow_maps::{self, Records},
     host_flows::HostFlows,
     is_maps_dir,
     load::{
         LINKS, Maps, TC_EGRESS, TC_INGRESS, check_pinned, draw_secret, for_this_kernel, load,
         program, refused, xdp_program,
     },
-    lock, make_dir, maps_dir,
-    records::{self, Records},
-    remove_tree,
+    lock, make_dir, maps_dir, remove_tree,
 };
 
 /// The loaded programs and their maps.
@@ -50,15 +49,15 @@ impl Datapath {
         make_dir(&options.pin_dir.join(LINKS))?;
         check_pinned(&dir)?;
         let empty = !dir.join("BACKENDS").exists();
-        let new = records::pinned_buckets(&dir)?.is_none();
+        let new = flow_maps::pinned_buckets(&dir)?.is_none();
         if new {
             // Of a start that failed half-way: they would be of another size.
-            records::unpin(&dir)?;
+            flow_maps::unpin(&dir)?;
         }
         let loaded = load(object, &options, &dir, false);
         if new && loaded.is_err() {
             // Or the next start would want as much memory again.
-            records::unpin(&dir)?;
+            flow_maps::unpin(&dir)?;
         }
         let mut ebpf = loaded?;
         let mut twin = load(object, &options, &dir, true)?;

@@ -21,7 +21,7 @@ use lb_model::causes;
 use super::{
     Datapath, DatapathError, Result,
     load::{program, refused},
-    named::Named,
+    named_map::Named,
 };
 
 const PROGRAM: &str = "naru_steer";

@@ -13,18 +13,18 @@ use std::{
 use aya::maps::{Array, HashMap, MapData};
 use lb_common::{
     Addr, Backend, BackendId, Direct, Entry, Flow, FlowState, Frontend, Mode, Slot, SlotTable,
-    Tuple, config::MAX_SERVICES, device::LOW_PORTS, exceptions, hash,
+    Tuple, config::MAX_SERVICES, device::LOW_PORTS, hash, reply_filter,
 };
 
 use super::{
     Datapath, GoneFlows, Result, Unrecorded,
-    generations::slots,
+    drain_window::slots,
+    flow_maps::{Records, Stuck},
     host_flows::HostFlows,
     maps_dir,
-    named::Named,
+    mmap_array::Words,
+    named_map::Named,
     read::now,
-    records::{Records, Stuck},
-    words::Words,
 };
 
 /// Longer than any run of a program takes.
@@ -145,26 +145,26 @@ impl Sweeper {
     /// Says of replies that nothing needs to be looked up, where there is nothing any more; and that
     /// something does, where a program was held up between saying so and storing the record.
     fn clear_exceptions(&self) {
-        let round = exceptions::next(self.round.get(0) as u8);
+        let round = reply_filter::next(self.round.get(0) as u8);
         self.round.set(0, round.into());
         // What was noted in the round before is stored by then.
         sleep(UNDER_WAY);
-        let mut needed = vec![false; exceptions::LEN];
+        let mut needed = vec![false; reply_filter::LEN];
         let direct = self.direct.map.keys().filter_map(Result::ok);
         let records = self.records.iter().flat_map(|record| {
             let moved = record.has_another_port().then_some(record.tuple);
             [record.reply, moved].into_iter().flatten()
         });
         for reply in records.chain(direct) {
-            needed[exceptions::place(hash::tuple_hash(&reply, self.seed))] = true;
+            needed[reply_filter::place(hash::tuple_hash(&reply, self.seed))] = true;
         }
         for (index, needed) in needed.chunks(size_of::<u64>()).enumerate() {
             let old = self.exceptions.get(index);
             let mut bytes = old.to_ne_bytes();
             for (byte, needed) in bytes.iter_mut().zip(needed) {
                 match (needed, *byte) {
-                    (true, 0) => *byte = exceptions::noted(round),
-                    (false, noted) if noted != exceptions::noted(round) => *byte = 0,
+                    (true, 0) => *byte = reply_filter::noted(round),
+                    (false, noted) if noted != reply_filter::noted(round) => *byte = 0,
                     _ => {}
                 }
             }

@@ -15,7 +15,7 @@ use rtnetlink::{
     sys::{Socket, SocketAddr as NetlinkAddr, protocols::NETLINK_NETFILTER},
 };
 
-use super::destroy::ask;
+use super::sock_destroy::ask;
 
 /// The number of conntrack entries in this network namespace. The file is missing without conntrack.
 const CONNTRACK_COUNT: &str = "/proc/sys/net/netfilter/nf_conntrack_count";

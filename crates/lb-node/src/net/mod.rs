@@ -7,15 +7,15 @@
 
 mod connections;
 mod conntrack;
-mod destroy;
 mod events;
 mod fib;
 mod mac;
 mod neighbour;
 mod prefixes;
 mod route;
-mod routes;
+mod route_cache;
 mod snapshot;
+mod sock_destroy;
 mod topology;
 
 use std::{
@@ -44,13 +44,13 @@ use self::prefixes::Prefixes;
 pub use self::{
     connections::{Connection, visit_conntrack, visit_sockets},
     conntrack::be_liberal,
-    destroy::{Connected, destroy},
     events::{Changes, Events},
     mac::Mac,
     neighbour::Known,
     route::{Route, RouteKind, is_local_endpoint},
-    routes::Routes,
+    route_cache::Routes,
     snapshot::{Address, Link, LinkKind, Snapshot, SnatChoice},
+    sock_destroy::{Connected, destroy},
 };
 
 /// The kernel answers within microseconds. An answer that the library cannot parse

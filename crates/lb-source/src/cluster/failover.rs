@@ -172,7 +172,7 @@ impl Failover {
 pub(super) async fn store_addresses(client: Client, state_dir: &Path) {
     let slices = Api::<EndpointSlice>::namespaced(client, "default");
     let config = watcher::Config::default().fields("metadata.name=kubernetes");
-    let events = watcher(slices, config.timeout(super::follow::WATCH));
+    let events = watcher(slices, config.timeout(super::watches::WATCH));
     let mut slices = pin!(events.default_backoff().applied_objects());
     while let Some(slice) = slices.next().await {
         // The watch of all EndpointSlices meets the same errors, and reports them.

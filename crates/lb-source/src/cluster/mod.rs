@@ -7,12 +7,12 @@
 //! all others go on (see [`kept`]). An API server that is away changes nothing: what it said last
 //! stays in force, and a note says so.
 
-mod bare;
-mod causes;
 mod failover;
-mod follow;
-pub(crate) mod kept;
+mod kube_error;
+mod sanitize;
+pub(crate) mod store;
 mod table;
+mod watches;
 
 use std::{future::pending, iter, path::PathBuf, pin::pin, sync::Arc, time::Duration};
 
@@ -27,8 +27,8 @@ use tokio::{
     time::{Instant, sleep, sleep_until, timeout_at},
 };
 
-pub use self::causes::causes;
-use self::{follow::Change, kept::Kept};
+pub use self::kube_error::causes;
+use self::{store::Kept, watches::Change};
 use super::{
     Loaded, News, Outcome, PATIENCE, Problem, Rejected,
     gateway::Plan,
@@ -186,7 +186,7 @@ impl Cluster {
         let Some(client) = self.reach(&sender, refused).await else {
             return;
         };
-        let mut changes = follow::all(&client);
+        let mut changes = watches::all(&client);
         let mut store_addresses = pin!(async {
             match &self.state_dir {
                 Some(dir) => failover::store_addresses(client.clone(), dir).await,

@@ -9,7 +9,7 @@ use std::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::runtime::watcher::{self, Event};
 
-use super::causes::{answer, causes};
+use super::kube_error::{answer, causes};
 use crate::{
     Note,
     object::{Key, Object, Sourced},

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{Service, ServiceSpec};
 use lb_common::Family;
 use lb_model::Balancer;
 
-use super::{LOAD_BALANCER_CLASS, Terms, balancer, input::Port, policies};
+use super::{LOAD_BALANCER_CLASS, Terms, address_request, input::Port, policies};
 use crate::{About, rules};
 
 /// In the place of a cluster IP: clients find the endpoints by DNS.
@@ -75,7 +75,7 @@ pub(super) fn read(
     let cluster = cluster_addresses(spec);
     match spec.type_.as_deref().unwrap_or("ClusterIP") {
         "LoadBalancer" if terms.is_ours(spec) => {
-            let wish = balancer::wish(service, spec, terms.pooled, about);
+            let wish = address_request::wish(service, spec, terms.pooled, about);
             found.pooled = terms.pooled;
             if !terms.pooled {
                 let has = match wish.requested.as_slice() {
@@ -107,7 +107,7 @@ pub(super) fn read(
                 external = &[];
             } else if !policies::has_ranges(service, spec) {
                 // Only addresses that Naru gives are guarded.
-                found.external = balancer::served_elsewhere(service);
+                found.external = address_request::served_elsewhere(service);
             }
         }
         "NodePort" => (found.node_ports, found.wants_node_ports) = (true, true),
@@ -162,7 +162,7 @@ pub(super) fn read(
         !skipped
     });
     if let Some(wish) = &mut found.wish {
-        wish.families = balancer::families(&declared, spec, wish);
+        wish.families = address_request::families(&declared, spec, wish);
     }
     found.families = families(declared, spec, &found);
     if terms.beside_kube_proxy {
@@ -245,5 +245,7 @@ fn families(
     }
     let given = addresses.load_balancer.union(&addresses.external).copied();
     let given = given.map(Family::of);
-    given.chain(balancer::cluster_families(spec)).collect()
+    given
+        .chain(address_request::cluster_families(spec))
+        .collect()
 }

@@ -8,8 +8,8 @@ use lb_model::{Balancer, BalancerName, Desired, Endpoint, ServiceName};
 use num_integer::Integer;
 
 use super::{
-    Key, annotations, balancer,
-    known::{Entry, Known},
+    Key, address_request, annotations,
+    cache::{Entry, Known},
     policies,
     service::read_port,
 };
@@ -126,7 +126,7 @@ fn settings(gateway: &mut Gateway) -> (Balancer, lb_model::Service) {
     // To ignore these would admit all clients, or take an address that was not meant.
     let about = &mut fatal.about(&gateway.subject.origin, "");
     policies::read(&like, &spec, &mut every, about);
-    let mut wish = balancer::wish(&like, &spec, true, about);
+    let mut wish = address_request::wish(&like, &spec, true, about);
     if !gateway.addresses.is_empty() {
         if !wish.requested.is_empty() {
             let what = "both spec.addresses and the annotation loadBalancerIPs request an address";
@@ -138,7 +138,7 @@ fn settings(gateway: &mut Gateway) -> (Balancer, lb_model::Service) {
         true => [Family::V4, Family::V6].into(),
         false => [].into(),
     };
-    wish.families = balancer::families(&declared, &spec, &wish);
+    wish.families = address_request::families(&declared, &spec, &wish);
     wish.given = gateway.given();
 
     gateway.accepted = gateway

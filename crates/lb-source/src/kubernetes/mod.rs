@@ -3,14 +3,14 @@
 //!
 //! Manifests and a cluster's watches hand in the same kinds. Follows kube-proxy where Kubernetes leaves a choice.
 
+mod address_request;
 mod addresses;
-mod again;
 mod annotations;
-mod balancer;
+mod cache;
 mod endpoints;
 mod gateways;
+mod incremental;
 mod input;
-mod known;
 mod nodes;
 mod policies;
 mod service;
@@ -26,9 +26,9 @@ use k8s_openapi::api::core::v1::{Endpoints, Namespace, Node, Service};
 use lb_common::Protocol;
 use lb_model::{BalancerName, Desired, Frontend, Labels};
 
-pub use self::balancer::ingress;
-pub(super) use self::{again::same, balancer::is_wish, policies::is_guarded};
-pub use self::{annotations::ANNOTATIONS, known::Known, slice::Slice};
+pub use self::address_request::ingress;
+pub(super) use self::{address_request::is_wish, incremental::same, policies::is_guarded};
+pub use self::{annotations::ANNOTATIONS, cache::Known, slice::Slice};
 use super::{
     Findings, Origin, Outcome,
     gateway::{
@@ -38,8 +38,8 @@ use super::{
     metallb::{
         self,
         bgp::{BfdProfile, BgpAdvertisement, BgpPeer, Community},
-        credential::Credential,
         legacy::Legacy,
+        password_secret::Credential,
         types::{IpAddressPool, L2Advertisement},
     },
     object::{Key, Object, is_name},

@@ -12,8 +12,8 @@ use rayon::iter::{IntoParallelIterator, ParallelIterator};
 use sha2::{Digest, Sha256};
 
 use super::{
-    force::Force, is_manifest_name, kubernetes, name, no_directory, no_files, outcome, read_text,
-    unreadable,
+    is_manifest_name, kubernetes, last_valid::Force, name, no_directory, no_files, outcome,
+    read_text, unreadable,
 };
 use crate::{Findings, Outcome, lease::is_written, stamp::Stamp, text::contents};
 

@@ -6,15 +6,16 @@ use k8s_openapi::api::{core::v1::Secret, discovery::v1::EndpointSlice};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
-use super::nearly::{self, Path};
+use super::suggest::{self, Path};
 use crate::{
     About, Findings, Origin,
     documents::Document,
     gateway,
     kubernetes::{Objects, Sourced},
     metallb::{
-        self, credential,
+        self,
         legacy::{self, Legacy, Written},
+        password_secret,
     },
     yaml::{self, YamlError},
 };
@@ -28,7 +29,7 @@ pub(crate) fn read(
 ) {
     let raw = match yaml::parse_value(document.text, document.line) {
         Ok(raw) => raw,
-        Err(_) if nearly::is_template(document.text) => {
+        Err(_) if suggest::is_template(document.text) => {
             return passed_over(file, TEMPLATE, findings);
         }
         Err(error) => {
@@ -91,7 +92,7 @@ impl Object<'_> {
             return findings.problem(&origin, "", what, remedy);
         }
         let name = format!("{kind} {}", self.name());
-        if nearly::is_template(&name) {
+        if suggest::is_template(&name) {
             return passed_over(self.file, TEMPLATE, findings);
         }
         let about = &mut findings.about(&origin, &name);
@@ -113,7 +114,7 @@ impl Object<'_> {
             ("v1", "Node") => objects.nodes.extend(self.take(about)),
             ("v1", "Namespace") => objects.namespaces.extend(self.take(about)),
             ("v1", "ConfigMap") if self.is_legacy() => self.convert(&name, objects, findings),
-            ("v1", "Secret") if self.raw["type"] == credential::TYPE => {
+            ("v1", "Secret") if self.raw["type"] == password_secret::TYPE => {
                 let credential = self.take_as(about, |it: Secret| it.into());
                 objects.credentials.extend(credential);
             }
@@ -148,7 +149,7 @@ impl Object<'_> {
 
     /// Tells of an object that is not for naru, or that would be if it were spelt otherwise.
     fn unknown(&self, (version, kind): (&str, &str), about: &mut About<'_>) {
-        if let Some((known, meant)) = nearly::kind(version, kind) {
+        if let Some((known, meant)) = suggest::kind(version, kind) {
             return about.problem(
                 format!("Kubernetes has no kind `{kind}` of apiVersion `{version}`"),
                 format!("write `apiVersion: {known}` and `kind: {meant}`"),
@@ -209,7 +210,7 @@ impl Object<'_> {
         about: &mut About<'_>,
         keep: fn(K) -> T,
     ) -> Option<Arc<Sourced<T>>> {
-        if let Some((path, text)) = nearly::quoted(self.raw, Path::Top) {
+        if let Some((path, text)) = suggest::quoted(self.raw, Path::Top) {
             let origin = Origin::line(self.file, self.line_with(&text));
             let what = format!("`{path}` has typographic quotes: {text}");
             about

@@ -7,8 +7,8 @@
 
 mod directory;
 pub(crate) mod document;
-mod force;
-mod nearly;
+mod last_valid;
+mod suggest;
 
 use std::{borrow::Cow, ffi::OsStr, io, path::Path, sync::Arc};
 

@@ -13,16 +13,16 @@ use super::{
     NAMESPACE,
     bgp::{BfdProfile, BgpAdvertisement, BgpPeer, Community},
     convert,
+    legacy_format::KEY,
     types::{IpAddressPool, L2Advertisement},
-    written::KEY,
 };
 use crate::{
     Findings, Origin,
     object::{Key, Object, Sourced, since},
 };
 
-pub use super::written::CONFIG_MAP;
-pub(crate) use super::written::Written;
+pub use super::legacy_format::CONFIG_MAP;
+pub(crate) use super::legacy_format::Written;
 
 /// A ConfigMap of a cluster, as the objects that it stands for.
 #[derive(Clone, Debug, Default)]

@@ -5,13 +5,13 @@
 
 mod advertisements;
 pub mod bgp;
+pub(crate) mod bgp_config;
 pub mod convert;
 pub mod crd;
-pub mod credential;
 pub mod legacy;
+pub mod password_secret;
 mod pools;
 mod range;
-pub(crate) mod routers;
 pub mod types;
 
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
@@ -25,7 +25,7 @@ use lb_model::{Advertisement, Labels, Pool, RouteAdvertisement, Router};
 
 use self::{
     bgp::{BfdProfile, BgpAdvertisement, BgpPeer, Community},
-    credential::Credential,
+    password_secret::Credential,
     types::{IpAddressPool, L2Advertisement},
 };
 use super::{
@@ -107,8 +107,8 @@ pub(super) fn read(written: Written<'_>, findings: &mut Findings) -> Lan {
     let known = pools::read(&objects, !namespaces.is_empty(), findings);
     let advertisements = advertisements::read(&advertisements, &known, findings);
     let profiles = named("BFDProfile", written.profiles, |it| &it.metadata, findings);
-    let routers = routers::read(&peers, &profiles, &written.credentials, findings);
-    let routes = routers::routes(&routes, &known, &communities, findings);
+    let routers = bgp_config::read(&peers, &profiles, &written.credentials, findings);
+    let routes = bgp_config::routes(&routes, &known, &communities, findings);
     let told = routes.values().flat_map(|it| &it.pools);
     let told = told.chain(advertisements.values().flat_map(|it| &it.pools));
     unannounced(&objects, &known, &told.collect(), findings);
@@ -224,6 +224,6 @@ fn unannounced(
     }
 }
 
+mod legacy_format;
 #[cfg(test)]
 mod tests;
-mod written;

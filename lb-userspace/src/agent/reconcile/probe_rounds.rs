@@ -6,7 +6,7 @@ use lb_common::{Family, Mode, Protocol};
 use lb_node::{
     datapath::Records,
     net::Mac,
-    trip::{self, Outcome, Trip},
+    path_probe::{self, Outcome, Trip},
 };
 
 use crate::agent::state::State;
@@ -90,7 +90,7 @@ impl State {
 
 fn make(trips: Vec<(IpAddr, Trip)>, records: &Arc<Records>) -> Vec<(IpAddr, Outcome)> {
     let (addresses, trips): (Vec<IpAddr>, Vec<Trip>) = trips.into_iter().unzip();
-    match trip::make(&trips, records) {
+    match path_probe::make(&trips, records) {
         Ok(outcomes) => addresses.into_iter().zip(outcomes).collect(),
         Err(error) => {
             // An interface that has gone; the next round goes by another.

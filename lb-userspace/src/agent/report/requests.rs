@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, net::SocketAddr};
 
 use anyhow::Context;
-use lb_common::{ABI_VERSION, Addr, BackendId, Port, Protocol, Verdict, trip};
+use lb_common::{ABI_VERSION, Addr, BackendId, Port, Protocol, Verdict, path_probe};
 use lb_model::{Condition, Endpoint, ServiceName};
 use lb_node::{
     announce::AnnounceState,
@@ -257,7 +257,7 @@ impl State {
     fn flows(&self, limit: usize) -> Result<Flows, DatapathError> {
         let (entries, more) = self.datapath.flows(limit)?;
         let clients = entries.into_iter();
-        let clients = clients.filter(|entry| !trip::has(entry.tuple.src_port));
+        let clients = clients.filter(|entry| !path_probe::has(entry.tuple.src_port));
         let mut flows: Vec<_> = clients
             .map(|entry| {
                 let tuple = entry.tuple;

@@ -7,10 +7,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lb_common::trip::LAST_PORT;
+use lb_common::path_probe::LAST_PORT;
 use lb_node::{
     net::LinkKind,
-    trip::{Outcome, Seen},
+    path_probe::{Outcome, Seen},
 };
 use tokio::task::JoinHandle;
 

@@ -8,7 +8,7 @@ use std::{
 
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 
-use super::{sample::News, sheet::Sheet, views::View};
+use super::{poll::News, view_table::Sheet, views::View};
 use crate::{control::Owner, observe::dashboard::Picture};
 
 /// The column that a view is sorted by.

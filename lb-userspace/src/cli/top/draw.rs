@@ -12,7 +12,7 @@ use ratatui::{
 
 use super::{
     app::App,
-    sheet::{Mood, cut},
+    view_table::{Mood, cut},
     views::View,
 };
 

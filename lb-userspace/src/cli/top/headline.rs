@@ -2,7 +2,7 @@
 
 use crate::observe::dashboard::{
     Picture, Rates,
-    words::{short, source_state, span},
+    format::{short, source_state, span},
 };
 
 impl Picture {

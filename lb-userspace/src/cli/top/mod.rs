@@ -3,10 +3,10 @@
 mod app;
 mod draw;
 mod headline;
-mod sample;
-mod sheet;
+mod poll;
 #[cfg(test)]
 mod tests;
+mod view_table;
 mod views;
 
 use std::{
@@ -92,9 +92,9 @@ pub(super) fn run(args: &Args, run_dir: &Path) -> anyhow::Result<ExitCode> {
 }
 
 fn once(args: &Args, run_dir: &Path) -> anyhow::Result<()> {
-    let before = Picture::new(sample::take(run_dir)?, None);
+    let before = Picture::new(poll::take(run_dir)?, None);
     thread::sleep(args.interval);
-    let now = Picture::new(sample::take(run_dir)?, Some(&before));
+    let now = Picture::new(poll::take(run_dir)?, Some(&before));
     for line in now.headline() {
         println!("{line}");
     }
@@ -124,7 +124,7 @@ impl Drop for Restore {
 }
 
 fn watch(args: &Args, run_dir: &Path) -> anyhow::Result<()> {
-    let first = Picture::new(sample::take(run_dir)?, None);
+    let first = Picture::new(poll::take(run_dir)?, None);
     let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP]).context("signals")?;
     thread::spawn(move || {
         if signals.forever().next().is_some() {
@@ -137,7 +137,7 @@ fn watch(args: &Args, run_dir: &Path) -> anyhow::Result<()> {
     let (want, wanted) = mpsc::channel();
     let (tell, news) = mpsc::channel();
     let (dir, interval) = (run_dir.to_owned(), args.interval);
-    thread::spawn(move || sample::watch(&dir, interval, &wanted, &tell));
+    thread::spawn(move || poll::watch(&dir, interval, &wanted, &tell));
 
     let palette = Palette {
         colours: env::var_os("NO_COLOR").is_none_or(|it| it.is_empty()),

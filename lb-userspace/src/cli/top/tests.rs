@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use super::{
     app::{App, Next},
     draw::{Palette, draw},
-    sample::News,
+    poll::News,
     views::View,
 };
 use crate::{

@@ -9,9 +9,9 @@ use clap::ValueEnum;
 use lb_common::verdict::Fate;
 use lb_source::flags::Vip;
 
-use super::sheet::{Cell, Column, Mood, Row, Sheet};
+use super::view_table::{Cell, Column, Mood, Row, Sheet};
 use crate::{
-    cli::{elected, show},
+    cli::{election_report, show},
     control::{Backend, Owner, Service},
     observe::dashboard::{Held, Picture, Rates, addresses, key, verdict},
 };
@@ -278,7 +278,10 @@ fn owners(of: &Picture, asked: Option<&Owner>) -> Vec<Row> {
                 (Some(_), 0) => Mood::Well,
                 (Some(_), _) => Mood::Bad,
             },
-            detail: answer.map_or_else(|| format!("{ip}: asking the agent"), elected::in_short),
+            detail: answer.map_or_else(
+                || format!("{ip}: asking the agent"),
+                election_report::in_short,
+            ),
         }
     };
     of.owners.iter().map(row).collect()

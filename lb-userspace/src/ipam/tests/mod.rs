@@ -1,9 +1,9 @@
 //! Worlds of manifests, and who has which address in them.
 
-mod changing;
 mod choice;
+mod dynamic_pools;
 mod rules;
-mod stays;
+mod stability;
 
 use lb_model::{BalancerName, Desired};
 use lb_source::manifest;

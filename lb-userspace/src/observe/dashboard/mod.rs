@@ -1,9 +1,9 @@
 //! What two answers of the agent say together: counters as rates, and who has which address
 //! for how long. `naru top` and the status page draw it.
 
+pub(crate) mod format;
 mod rates;
 mod sample;
-pub(crate) mod words;
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},

@@ -4,10 +4,10 @@
 //! its like ask, and writes it down in OpenMetrics' format, with what the process takes of the
 //! machine.
 
-mod page;
+mod bgp;
+mod collectors;
+mod family;
 mod process;
-mod routers;
-mod rows;
 
 use std::{future::Future, net::SocketAddr};
 
@@ -17,7 +17,7 @@ use prometheus_client::{
 };
 use tokio::net::TcpListener;
 
-pub use self::page::{AgentPage, ControllerPage};
+pub use self::collectors::{AgentPage, ControllerPage};
 use crate::observe::{http, status_page::StatusPage};
 
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";

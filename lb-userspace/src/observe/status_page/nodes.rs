@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     control::Backend,
-    observe::dashboard::{Picture, words::counted},
+    observe::dashboard::{Picture, format::counted},
 };
 
 /// So many addresses of a node are listed at most.

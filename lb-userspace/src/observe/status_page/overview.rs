@@ -6,7 +6,7 @@ use maud::{Markup, html};
 use super::sign;
 use crate::observe::dashboard::{
     Picture, Rates,
-    words::{counted, short, source_state, span},
+    format::{counted, short, source_state, span},
 };
 
 /// So many messages of a kind are shown at most.

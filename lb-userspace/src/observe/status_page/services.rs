@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     control::{Backend, Service},
-    observe::dashboard::{Picture, Rates, addresses, words::counted},
+    observe::dashboard::{Picture, Rates, addresses, format::counted},
 };
 
 /// Services on a page.

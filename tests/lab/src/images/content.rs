@@ -5,7 +5,7 @@ use std::{fs, path::Path};
 use super::layer::Layer;
 use crate::{
     error::{Error, Result},
-    tool::{run, tool},
+    host_command::{run, tool},
 };
 
 /// Where Debian has PostgreSQL's versions.

@@ -13,7 +13,7 @@ use tar::{Builder, EntryType, Header};
 
 use crate::{
     error::{Error, Result},
-    tool::{run, tool},
+    host_command::{run, tool},
 };
 
 /// A file by its SHA-256, as registries serve it.

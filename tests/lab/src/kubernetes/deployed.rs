@@ -13,11 +13,11 @@ use nix::{
 };
 use serde_json::{Value, json};
 
-use super::{Kube, KubeOptions, NAMESPACE, PATIENCE, machine};
+use super::{Kube, KubeOptions, NAMESPACE, PATIENCE, node};
 use crate::{
     cgroup::Cgroup,
     error::{Error, Result},
-    naru::Naru,
+    naru_cli::Naru,
     topology::{PodRoutes, TUNNEL, UPLINK},
     wait::until,
 };
@@ -141,7 +141,7 @@ impl Kube {
             "metadata": { "name": "naru-agent", "namespace": NAMESPACE },
             "spec": { "template": { "spec": {
                 // All nodes are on one machine, each with a part of its cgroups.
-                "volumes": [{ "name": "cgroup", "hostPath": { "path": machine::CGROUP } }],
+                "volumes": [{ "name": "cgroup", "hostPath": { "path": node::CGROUP } }],
             } } },
         });
         let mut patches = vec![json!({ "patch": agent.to_string() })];

@@ -5,17 +5,17 @@ mod addons;
 mod client;
 mod deployed;
 mod endpoints;
-mod machine;
-mod neighbours;
+mod networking;
+mod node;
 mod objects;
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
-use self::machine::Machine;
+use self::node::Machine;
 pub use self::{
     deployed::Deployed,
     endpoints::ReadySince,
-    neighbours::{KubeProxy, PodNetwork},
+    networking::{KubeProxy, PodNetwork},
 };
 use crate::{
     background::Background,
@@ -24,7 +24,7 @@ use crate::{
     error::{Error, Result},
     images::{Images, Programs},
     lab::Lab,
-    naru::Naru,
+    naru_cli::Naru,
     topology::Topology,
 };
 
@@ -100,7 +100,7 @@ impl KubeOptions {
 impl Kube {
     /// Starts all of it; returns when the nodes and the agents are ready.
     pub fn start(options: KubeOptions) -> Result<Self> {
-        neighbours::check_options(&options)?;
+        networking::check_options(&options)?;
         let lab = Lab::build(options.topology.clone())?;
         let nodes = lab.topology().nodes.clone();
         let (first, dir) = (lab.node(&nodes[0].name), lab.dir().join("controlplane"));
@@ -124,7 +124,7 @@ impl Kube {
         for node in &nodes {
             let (name, config) = (&node.name, kube.plane.kubeconfig());
             let (programs, network) = (&kube.options.control_plane, kube.options.pod_network);
-            neighbours::prepare_node(&kube.lab, node, network)?;
+            networking::prepare_node(&kube.lab, node, network)?;
             let machine = Machine::make(&kube.lab, node, network, programs, &config)?;
             machine.start()?;
             let naru = Naru {

@@ -16,11 +16,11 @@ use std::path::PathBuf;
 
 use super::{Lab, vxlan};
 use crate::error::Result;
-use crate::families::{twin, twin_net};
+use crate::host_command::{feed, tool};
+use crate::ip_families::{twin, twin_net};
 use crate::netns::NetNs;
-use crate::pass;
-use crate::tool::{feed, tool};
 use crate::topology::{Node, PodRoutes, UPLINK};
+use crate::xdp_pass;
 
 /// Makes everything but the pods' servers.
 pub(crate) fn make(lab: &Lab) -> Result<()> {
@@ -72,7 +72,7 @@ impl Lab {
 
     /// The switch, and everybody's uplink to it.
     fn make_lan(&self) -> Result<()> {
-        pass::write(&self.pass_program())?;
+        xdp_pass::write(&self.pass_program())?;
         match self.is_routed() {
             true => self.node("lan").sysctl(&[
                 ("ipv4/ip_forward", "1"),
@@ -169,7 +169,7 @@ impl Lab {
     /// Puts an XDP program that lets everything pass on a device, natively: as on the
     /// switch's ports, or as somebody else's program that is in the way.
     pub fn attach_pass(&self, machine: &str, device: &str) -> Result<()> {
-        pass::attach(self.node(machine), &self.pass_program(), device)
+        xdp_pass::attach(self.node(machine), &self.pass_program(), device)
     }
 
     /// Makes a machine's cable what an ordinary virtual one is: packets come merged, with

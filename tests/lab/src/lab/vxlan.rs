@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 
 use super::Lab;
 use crate::error::Result;
-use crate::tool::{feed, tool};
+use crate::host_command::{feed, tool};
 use crate::topology::{Node, TUNNEL, UPLINK};
 
 /// What is left of the LAN's 1,500 bytes: the outer headers take 50.

@@ -4,8 +4,8 @@ use std::fs;
 
 use naru_lab::AgentOptions;
 
-use super::desk::Desk;
-use crate::scene::{naru, wait};
+use super::deploy_env::Desk;
+use crate::harness::{naru, wait};
 
 #[test]
 fn a_stored_address_is_used_only_with_a_certificate_for_the_configured_name() {

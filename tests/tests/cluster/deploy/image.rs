@@ -2,7 +2,7 @@
 
 use std::{fs, path::PathBuf, process::Command};
 
-use crate::scene::image;
+use crate::harness::image;
 
 #[test]
 fn the_image_has_the_program_and_nothing_else() {

@@ -6,7 +6,7 @@ use naru_lab::{Kube, KubeOptions, KubeProxy, PodNetwork};
 use serde_json::Value;
 
 use super::two_nodes;
-use crate::scene::{expose, field, kubectl, rolled_out, start, wait};
+use crate::harness::{expose, field, kubectl, rolled_out, start, wait};
 
 /// The node that is observed. The control plane runs on the other one.
 const NODE: &str = "nuc02";

@@ -5,7 +5,7 @@ use std::{fs, os::unix::fs::MetadataExt, path::PathBuf};
 use naru_lab::Kube;
 
 use super::{deployed, two_nodes};
-use crate::scene::{control_plane, field, kubectl, start, wait};
+use crate::harness::{control_plane, field, kubectl, start, wait};
 
 const NODES: [&str; 2] = ["nuc01", "nuc02"];
 const AGENTS: &str = "-n naru-system daemonset/naru-agent";

@@ -9,7 +9,7 @@ use naru_lab::{Kube, KubeOptions};
 use serde_json::{Value, json};
 
 use super::deployed;
-use crate::scene::{expose, field, kubectl, options, scale, start, wait, wait_answering};
+use crate::harness::{expose, field, kubectl, options, scale, start, wait, wait_answering};
 
 const PORT: u16 = 7948;
 const PROMETHEUS: &str = "127.0.0.1:9090";

@@ -13,7 +13,7 @@ use super::workloads::{
     CLIENT, Forwarding, GUARDED_CLUSTER, GUARDED_LOCAL, ROUTED_ADDRESS, ROUTED_CLIENT, SERVICES,
     SOLO, Service,
 };
-use crate::scene::{NODES, figure};
+use crate::harness::{NODES, figure};
 
 /// The time that the cluster gets to follow a change. kube-proxy retries a failed sync after 30 s.
 const SETTLE: Duration = Duration::from_secs(45);

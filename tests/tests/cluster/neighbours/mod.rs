@@ -7,7 +7,7 @@ mod workloads;
 use naru_lab::{Kube, KubeOptions, KubeProxy, PodNetwork, Topology};
 
 use self::matrix::Matrix;
-use crate::scene::options;
+use crate::harness::options;
 
 #[test]
 fn every_address_works_on_flannel() {

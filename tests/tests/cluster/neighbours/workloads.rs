@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use naru_lab::{Kube, UPLINK};
 use serde_json::{Value, json};
 
-use crate::scene::{NODES, kubectl};
+use crate::harness::{NODES, kubectl};
 
 /// A machine that reaches the nodes only through their default router, and its address.
 pub const ROUTED_CLIENT: &str = "routed";

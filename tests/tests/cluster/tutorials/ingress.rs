@@ -8,7 +8,9 @@ use std::{
 
 use naru_lab::{Kube, NetNs};
 
-use crate::scene::{class_room, field, kubectl, load, none_failed, pods, report, rolled_out, wait};
+use crate::harness::{
+    class_room, field, kubectl, load, none_failed, pods, report, rolled_out, wait,
+};
 
 const ADDRESS: &str = "192.168.56.12";
 

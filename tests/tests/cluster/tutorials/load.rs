@@ -8,7 +8,7 @@ use std::{
 
 use naru_lab::{Kube, KubeOptions, KubeProxy, LoadOptions, PodNetwork};
 
-use crate::scene::{
+use crate::harness::{
     NODES, class_room, expose, field, figure, given, kubectl, load, measured, metrics, none_failed,
     options, pods, report, rolled_out, start, value, wait, wait_answering,
 };

@@ -3,7 +3,7 @@
 use naru_lab::{Kube, KubeOptions};
 use naru_tests::CONFIG_MAP;
 
-use crate::scene::{
+use crate::harness::{
     expose, external_ip, field, kill_leader, kubectl, leader, load, none_failed, options, scale,
     wait, wait_answering,
 };

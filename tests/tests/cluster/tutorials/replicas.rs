@@ -2,7 +2,7 @@
 
 use naru_lab::{KubeOptions, KubeProxy, PodNetwork, Tally, Topology};
 
-use crate::scene::{
+use crate::harness::{
     answering, class_room, field, kubectl, load, nest_server, none_failed, options, pods, scale,
     start, wait, wait_answering,
 };

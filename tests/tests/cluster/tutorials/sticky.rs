@@ -1,6 +1,6 @@
 //! I: sticky sessions.
 
-use crate::scene::{
+use crate::harness::{
     answering, class_room, kubectl, load, nest_server, none_failed, rolled_out, scale, wait,
 };
 

@@ -2,7 +2,7 @@
 
 use naru_lab::{Kube, KubeOptions, PodNetwork};
 
-use crate::scene::{
+use crate::harness::{
     NODES, field, given, kubectl, load, none_failed, options, pods, report, rolled_out, scale,
     start, wait, wait_answering,
 };

@@ -4,7 +4,7 @@ use super::{
     Generator,
     build::{self, transport},
     packets::{Draft, flags, inbound, outbound, payload, to_backend},
-    worlds::{client, towards},
+    services::{client, towards},
 };
 use crate::{
     common::frame::{Parts, Piece},

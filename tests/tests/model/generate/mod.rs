@@ -1,17 +1,17 @@
 //! Random scenes: services, and packets that mostly concern them.
 
+mod arp_ndp;
 mod build;
 mod decorate;
 mod errors;
 mod mutate;
 mod packets;
-mod questions;
-mod worlds;
+mod services;
 
 use crate::{
     reference::State,
     rng::Rng,
-    scene::{Service, Step},
+    scenario::{Service, Step},
 };
 
 /// What packets of a scene are drawn from.
@@ -26,8 +26,8 @@ pub(crate) struct Generator {
 
 impl Generator {
     pub(crate) fn new(mut rng: Rng) -> Self {
-        let services = worlds::services(&mut rng);
-        let clients = worlds::clients(&mut rng);
+        let services = services::services(&mut rng);
+        let clients = services::clients(&mut rng);
         Self {
             ids: (0..3).map(|_| rng.next() as u32).collect(),
             rng,
@@ -50,7 +50,7 @@ impl Generator {
     pub(crate) fn next(&mut self, state: &State) -> Step {
         match self.rng.below(300) {
             0..=4 => {
-                worlds::change(&mut self.rng, &mut self.services);
+                services::change(&mut self.rng, &mut self.services);
                 return Step::Services(self.services.clone());
             }
             5..=7 => return Step::Window,
@@ -59,7 +59,7 @@ impl Generator {
             _ => {}
         }
         if self.rng.percent(4) {
-            return questions::question(&mut self.rng);
+            return arp_ndp::question(&mut self.rng);
         }
         packets::packet(self, state)
     }

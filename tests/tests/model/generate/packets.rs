@@ -10,18 +10,18 @@ use super::{
     decorate::decorate,
     errors,
     mutate::mutate,
-    worlds::{client, towards, vips},
+    services::{client, towards, vips},
 };
 use crate::{
     common::{
         frame::Parts,
         node::{PEERS, neighbour_mac},
     },
+    loaded_program,
     node::{self, Device, find, host_of},
     reference::State,
     rng::Rng,
-    scene::Step,
-    subject,
+    scenario::Step,
     wire::{ACK, FIN, PSH, RST, SCTP, SYN, TCP, Tuple, UDP},
 };
 
@@ -65,7 +65,7 @@ pub(super) fn packet(generator: &mut Generator, state: &State) -> Step {
         _ => {}
     }
     Step::Packet {
-        hook: if subject::takes(draft.hook, &frame) {
+        hook: if loaded_program::takes(draft.hook, &frame) {
             draft.hook
         } else {
             Hook::Xdp

@@ -5,8 +5,8 @@ use lb_common::Verdict;
 use super::{
     Decided, Input, Plan, State, Stop,
     parse::{Packet, Quote},
+    routing::{hand_over, send},
     slots::DIRECT,
-    ways::{hand_over, send},
 };
 use crate::wire::Tuple;
 

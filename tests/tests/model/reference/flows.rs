@@ -6,13 +6,13 @@ use lb_common::Verdict;
 
 use super::{
     Choices, Decided, Input, Plan, Stop,
+    entries::{Flow, Reply, Seen},
     fragments::remember,
     parse::{Fragment, Packet},
-    records::{Flow, Reply, Seen},
     refuse,
+    routing::{hand_over, routed, send, towards},
     slots::{FORMER, Slot},
     state::{Backend, Entry, State, is_dsr},
-    ways::{hand_over, routed, send, towards},
 };
 use crate::{
     node,

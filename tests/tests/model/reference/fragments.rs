@@ -2,8 +2,8 @@
 
 use super::{
     State,
+    entries::{FRAGMENT_TICKS, Note},
     parse::{Body, Fragment, Packet},
-    records::{FRAGMENT_TICKS, Note},
 };
 use crate::wire::Tuple;
 

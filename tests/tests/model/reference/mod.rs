@@ -5,20 +5,20 @@
 //! reference looks at what the program chose, and checks that it was allowed to. What
 //! stands in the slots is the agent's, and read off its maps.
 
-mod act;
-mod begin;
-pub(crate) mod direct;
+pub(crate) mod arp_ndp;
+mod emit;
+pub(crate) mod entries;
 mod errors;
 mod flows;
 mod fragments;
+mod new_flow;
 mod parse;
-pub(crate) mod questions;
-pub(crate) mod records;
+pub(crate) mod pod_ip;
 mod rewrite;
+mod routing;
 pub(crate) mod slots;
-mod source;
+mod snat;
 pub(crate) mod state;
-mod ways;
 
 use lb_common::{Hook, Verdict, verdict::Fate};
 
@@ -31,8 +31,8 @@ use self::{
     fragments::{reassemble, remember},
     parse::{Body, Packet, Quote},
     rewrite::Output,
+    routing::{send, way_back},
     state::{TRIPS, Use},
-    ways::{send, way_back},
 };
 use crate::{
     node::Device,
@@ -51,7 +51,7 @@ pub(crate) struct Input<'a> {
 
 /// What the program did, as far as the reference may look at it: the record that it now has of a
 /// flow.
-pub(crate) type Choices<'a> = &'a dyn Fn(&Tuple) -> Option<records::Flow>;
+pub(crate) type Choices<'a> = &'a dyn Fn(&Tuple) -> Option<entries::Flow>;
 
 /// What must come of a frame.
 #[derive(Clone, Debug)]
@@ -132,7 +132,7 @@ pub(crate) fn process(
     let mut packet = match parse::parse(frame) {
         Ok(packet) => packet,
         Err(verdict) => {
-            let answer = questions::arp(state, input);
+            let answer = arp_ndp::arp(state, input);
             return Ok(match answer.filter(|_| verdict == Verdict::NotIp) {
                 Some(answer) => Outcome {
                     verdict: Verdict::ArpAnswered,
@@ -151,7 +151,7 @@ pub(crate) fn process(
     };
     let done = decided.and_then(|(verdict, plan)| {
         let way = way_back(input, &packet, &plan)?;
-        Ok((verdict, act::carry_out(input, &packet, plan, way)?))
+        Ok((verdict, emit::carry_out(input, &packet, plan, way)?))
     });
     match done {
         Ok((verdict, (act, out))) => Ok(Outcome {
@@ -188,7 +188,7 @@ fn ingress(
 ) -> Decided {
     if packet.body == Body::Neighbour {
         // Else it is the host's own business.
-        let answer = questions::ndp(state, input, packet).ok_or(Verdict::NotOurs)?;
+        let answer = arp_ndp::ndp(state, input, packet).ok_or(Verdict::NotOurs)?;
         return Ok((Verdict::NdpAnswered, Plan::Advertise(answer)));
     }
     let usage = state.usage(packet.dst).ok_or(Verdict::NotOurs)?;
@@ -263,7 +263,7 @@ fn ingress(
             }
         }
         Body::Echo if usage.pinged && !rewrites => Err(Verdict::LeftToTc.into()),
-        Body::Echo if usage.pinged && !act::is_single(packet.src) => {
+        Body::Echo if usage.pinged && !emit::is_single(packet.src) => {
             Err(Verdict::RefusalSuppressed.into())
         }
         Body::Echo if usage.pinged => Ok((Verdict::EchoReply, Plan::Echo)),

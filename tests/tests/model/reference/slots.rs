@@ -4,7 +4,7 @@ use std::{net::IpAddr, rc::Rc};
 
 use lb_common::{Algorithm, SlotTable};
 
-use super::{parse::Packet, source::unspecified, state::State};
+use super::{parse::Packet, snat::unspecified, state::State};
 use crate::wire::{Tuple, octets};
 
 /// The seed of the flow hash; not the one that is built in, so that it is known to be set.

@@ -10,13 +10,13 @@ use lb_common::{Mode, Stats};
 use lb_node::compile::image::MapImage;
 
 use super::{
-    direct::Primary,
-    records::{Direct, Flow, Last, Note, Reply, Yields},
+    entries::{Direct, Flow, Last, Note, Reply, Yields},
+    pod_ip::Primary,
     slots::{Table, handed},
 };
 use crate::{
     node,
-    scene::{Service, Share},
+    scenario::{Service, Share},
     wire::{TCP, Tuple, octets},
 };
 

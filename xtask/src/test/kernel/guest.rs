@@ -15,7 +15,7 @@ use anyhow::{Context, Result, bail};
 use crate::{
     arch::Arch,
     files, host,
-    test::debian::{ramdisk::Ramdisk, store::Kernel},
+    test::debian::{initramfs::Ramdisk, kernel_cache::Kernel},
 };
 
 /// What it takes to mount the host's file system; the rest is loaded from there.

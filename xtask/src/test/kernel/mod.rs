@@ -5,8 +5,8 @@
 //! The processor is emulated, so that this runs wherever QEMU does and needs no rights:
 //! root is only who is root inside.
 
+mod baseline;
 mod guest;
-mod record;
 
 use std::{
     env,
@@ -19,14 +19,14 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 
-use self::{guest::Job, record::Counts};
+use self::{baseline::Counts, guest::Job};
 use super::{
-    count::{Count, Reader, Tally},
+    cargo_test::{ALL, built, executables},
     debian::{
+        kernel_cache::{Kernel, Store},
         series::{self, Series},
-        store::{Kernel, Store},
     },
-    run::{ALL, built, executables},
+    results::{Count, Reader, Tally},
     tier::Tier,
 };
 use crate::{arch::Arch, host, setup};
@@ -72,7 +72,7 @@ pub(super) fn obstacle() -> Option<&'static str> {
 /// may differ between them. With `all` each runs every case of the packet tier too. `tail` goes to the
 /// test programs.
 pub(super) fn run(all: bool, tail: &[String]) -> Result<Tally> {
-    let committed = record::read()?;
+    let committed = baseline::read()?;
     let programs = Programs::build()?;
     let job = |kernel: &Kernel| {
         if kernel.series.arch == Arch::Arm64 {
@@ -106,12 +106,12 @@ pub(crate) fn record() -> Result<ExitCode> {
     let recorded = series::ALL.into_iter().filter(|it| it.arch == Arch::Amd64);
     let outcomes = each_kernel(recorded.collect(), &|kernel| programs.load(kernel))?;
     // The first time there is none.
-    let mut record = record::read().unwrap_or_default();
+    let mut record = baseline::read().unwrap_or_default();
     for outcome in outcomes.iter().filter(|it| it.tally.count.failed == 0) {
         record.insert(outcome.series.name.to_owned(), outcome.counts.clone());
     }
     let tally = account(outcomes);
-    record::write(&record)?;
+    baseline::write(&record)?;
     println!("written: tests/verifier.txt");
     if tally.count.failed > 0 {
         bail!("what stands there of the kernels that failed is as old as it was");
@@ -188,7 +188,7 @@ impl Outcome {
         let outcome = guest::run(kernel, &job, &mut |line| {
             println!("{series:<13}| {line}");
             reader.line(line);
-            let counted = line.strip_prefix("verifier: ").and_then(record::count);
+            let counted = line.strip_prefix("verifier: ").and_then(baseline::count);
             self.counts.extend(counted);
         });
         self.tally = reader.finish(outcome.is_ok());
@@ -198,7 +198,7 @@ impl Outcome {
 
     /// Counts a test more: whether the record is what is committed of it.
     fn hold_against(&mut self, recorded: &Counts) {
-        let differences = record::differences(&self.counts, recorded);
+        let differences = baseline::differences(&self.counts, recorded);
         if differences.is_empty() {
             self.tally.count.passed += 1;
             return;

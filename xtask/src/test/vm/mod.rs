@@ -12,14 +12,14 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 
 use super::{
-    count::Tally,
+    cargo_test::Run,
     debian::{
-        ramdisk::Ramdisk,
+        initramfs::Ramdisk,
+        kernel_cache::{Kernel, Store},
         series,
-        store::{Kernel, Store},
     },
     lint,
-    run::Run,
+    results::Tally,
     tier::Tier,
 };
 use crate::{arch::Arch, files, host, package};

@@ -13,8 +13,8 @@ use super::{
     bgp::{
         BgpAdvertisement, BgpAdvertisementSpec, BgpPeer, Community, CommunityAlias, CommunitySpec,
     },
+    legacy_format::{self, BfdProfile, Written},
     types::{IpAddressPool, IpAddressPoolSpec, L2Advertisement, L2AdvertisementSpec, Resource},
-    written::{self, BfdProfile, Written},
 };
 use crate::{
     About, Findings, Loaded, Note, Origin, Rejected,
@@ -250,7 +250,7 @@ fn name(written: &str) -> Result<String, Objection> {
 
 impl Resources {
     /// Adds a pool and who announces it.
-    fn pool(&mut self, pool: written::AddressPool, entry: &Entry<'_>, about: &mut About<'_>) {
+    fn pool(&mut self, pool: legacy_format::AddressPool, entry: &Entry<'_>, about: &mut About<'_>) {
         let Some(name) = about.read(name(&pool.name)) else {
             return;
         };
@@ -272,7 +272,7 @@ impl Resources {
             "bgp" => {
                 let mut written = pool.bgp_advertisements;
                 if written.is_empty() {
-                    written.push(written::Advertisement::default());
+                    written.push(legacy_format::Advertisement::default());
                 }
                 for it in written {
                     let spec = BgpAdvertisementSpec {

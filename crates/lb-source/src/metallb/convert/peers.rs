@@ -12,8 +12,8 @@ use crate::{
     About,
     metallb::{
         bgp::BgpPeerSpec,
-        routers::seconds,
-        written::{NodeSelector, Peer},
+        bgp_config::seconds,
+        legacy_format::{NodeSelector, Peer},
     },
 };
 

@@ -3,10 +3,10 @@
 
 mod demo;
 mod ingress;
-mod play;
+mod interactive;
 mod reach;
-mod reflect;
 mod server;
+mod udp_wildcard;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -38,10 +38,10 @@ enum Command {
         once: bool,
     },
     /// Create and control a LAN of network namespaces
-    Lab(play::Args),
+    Lab(interactive::Args),
     /// Keeps a lab that is up.
     #[command(hide = true)]
-    Keep(play::KeeperArgs),
+    Keep(interactive::KeeperArgs),
     /// Writes what vagrant/ is made of out of the topology.
     #[command(hide = true)]
     Testbed {
@@ -62,8 +62,8 @@ enum Command {
 fn main() -> ExitCode {
     let result = match Arguments::parse().command {
         Command::Demo { naru, once } => demo::run(&naru, once),
-        Command::Lab(args) => play::run(&args),
-        Command::Keep(args) => play::keep(&args),
+        Command::Lab(args) => interactive::run(&args),
+        Command::Keep(args) => interactive::keep(&args),
         Command::Testbed { dir } => naru_lab::testbed::write(&Topology::nuc(), &dir)
             .with_context(|| format!("cannot write below {}", dir.display())),
         Command::Pod(args) => server::run(args),

@@ -35,7 +35,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::reflect;
+use crate::udp_wildcard;
 
 /// How long a pod goes on as if nothing had happened after SIGTERM.
 const GRACE: Duration = Duration::from_secs(2);
@@ -124,8 +124,8 @@ async fn begin(
     listen: SocketAddr,
 ) -> anyhow::Result<impl Future<Output = std::io::Result<()>>> {
     if listen.ip().is_unspecified() {
-        let udp = reflect::bind(listen).with_context(|| format!("udp {listen}"))?;
-        std::thread::spawn(move || reflect::answer(&udp));
+        let udp = udp_wildcard::bind(listen).with_context(|| format!("udp {listen}"))?;
+        std::thread::spawn(move || udp_wildcard::answer(&udp));
     } else {
         let udp = UdpSocket::bind(listen);
         let udp = udp.await.with_context(|| format!("udp {listen}"))?;
