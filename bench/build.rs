@@ -1,6 +1,6 @@
-//! Builds the generator of frames and puts it where the benchmark embeds it from.
+//! Builds the eBPF frame generator and copies it to `OUT_DIR`, from where the benchmark embeds it.
 #![forbid(unsafe_code)]
 
 fn main() {
-    ebpf_toolchain::embed(ebpf_toolchain::GENERATOR);
+    ebpf_toolchain::embed_object(ebpf_toolchain::GENERATOR_OBJECT);
 }

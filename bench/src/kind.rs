@@ -1,61 +1,64 @@
-//! What is compared, and what it is called in every benchmark.
+//! The forwarding implementations that the benchmarks compare, and their names in reports.
 
 use lb_common::{Algorithm, Mode};
 
-/// What is between clients and pods.
+/// A benchmark candidate: the implementation that forwards packets between clients and pods.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
-    /// A program that sends back whatever comes.
-    Tx,
-    /// Nothing: frames go straight from one end of a cable to the other.
-    Generator,
-    /// The kernel, to where packets are addressed.
-    Kernel,
-    /// The same with an XDP program that passes everything.
-    KernelXdp,
-    /// kube-proxy's rules.
+pub(crate) enum CandidateKind {
+    /// An XDP program that returns `XDP_TX` for every frame: the lower bound.
+    XdpTx,
+    /// The frame generator alone: frames cross a veth pair and nothing else processes them.
+    GeneratorOnly,
+    /// Plain kernel IP forwarding, without load balancing.
+    KernelForwarding,
+    /// Kernel IP forwarding behind an XDP program that passes every frame.
+    KernelWithXdpPass,
+    /// kube-proxy's rules in nftables mode.
     Nftables,
-    /// Likewise.
+    /// kube-proxy's rules in iptables mode.
     Iptables,
-    /// A proxy in userspace.
+    /// HAProxy as a userspace TCP proxy.
     Haproxy,
+    /// Naru with the given load-balancing algorithm and forwarding mode.
     Naru(Algorithm, Mode),
-    /// Naru, and packets for none of its services.
-    Stranger,
+    /// Naru, receiving packets that are not addressed to a VIP.
+    NaruNonVip,
 }
 
-// === impl Kind ===
+// === impl CandidateKind ===
 
-impl Kind {
-    /// Its name in tables, in JSON and for `--only`.
+impl CandidateKind {
+    /// Returns the candidate's name as used in tables, in JSON and by `--only`.
     pub(crate) fn name(self) -> String {
         let name = match self {
-            Self::Tx => "xdp_tx",
-            Self::Generator => "generator",
-            Self::Kernel => "kernel-forwarding",
-            Self::KernelXdp => "kernel-empty-xdp",
+            Self::XdpTx => "xdp_tx",
+            Self::GeneratorOnly => "generator",
+            Self::KernelForwarding => "kernel-forwarding",
+            Self::KernelWithXdpPass => "kernel-empty-xdp",
             Self::Nftables => "nftables",
             Self::Iptables => "iptables",
             Self::Haproxy => "haproxy",
             Self::Naru(algorithm, mode) => {
                 return format!("naru-{}-{}", algorithm.name(), mode.name());
             }
-            Self::Stranger => "naru-no-vip",
+            Self::NaruNonVip => "naru-no-vip",
         };
         name.to_owned()
     }
 
-    /// Naru by each algorithm, in these modes.
-    pub(crate) fn naru(modes: &[Mode]) -> impl Iterator<Item = Self> {
+    /// Returns a Naru candidate for every combination of algorithm and one of `modes`.
+    pub(crate) fn naru_variants(modes: &[Mode]) -> impl Iterator<Item = Self> {
         let algorithms = [Algorithm::Maglev, Algorithm::RoundRobin].into_iter();
-        algorithms.flat_map(move |it| modes.iter().map(move |mode| Self::Naru(it, *mode)))
+        algorithms
+            .flat_map(move |algorithm| modes.iter().map(move |mode| Self::Naru(algorithm, *mode)))
     }
 }
 
-/// Whether `--only` asks for this name.
-pub(crate) fn is_wanted(only: &[String], name: &str) -> bool {
+/// Returns whether `name` passes the `--only` filters: it must contain one of the comma-separated
+/// strings of each filter.
+pub(crate) fn matches_only_filters(only: &[String], name: &str) -> bool {
     only.iter()
-        .all(|parts| parts.split(',').any(|part| name.contains(part)))
+        .all(|filter| filter.split(',').any(|substring| name.contains(substring)))
 }
 
 #[cfg(test)]
@@ -63,12 +66,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_only_narrows_what_is_measured() {
+    fn a_candidate_is_selected_only_if_it_matches_every_only_option() {
         let only = ["local,nat", "maglev"].map(str::to_owned);
         let modes = [Mode::Local, Mode::Nat, Mode::Dsr];
-        let names = Kind::naru(&modes).map(Kind::name);
-        let wanted: Vec<String> = names.filter(|it| is_wanted(&only, it)).collect();
-        assert_eq!(wanted, ["naru-maglev-local", "naru-maglev-nat"]);
-        assert!(is_wanted(&[], "nftables"));
+        let names = CandidateKind::naru_variants(&modes).map(CandidateKind::name);
+        let selected: Vec<String> = names
+            .filter(|name| matches_only_filters(&only, name))
+            .collect();
+        assert_eq!(selected, ["naru-maglev-local", "naru-maglev-nat"]);
+        assert!(matches_only_filters(&[], "nftables"));
     }
 }

@@ -1,23 +1,24 @@
-//! kube-proxy's rules for services of type LoadBalancer, in its modes `nftables` and `iptables`.
-//! Connections are tracked, and a mark asks for masquerading where that is needed.
+//! Generates the rules that kube-proxy installs for LoadBalancer Services in its `nftables` and
+//! `iptables` modes. The rules use conntrack, and a packet mark requests masquerading where needed.
 
 use std::net::SocketAddr;
 
-/// A service, and the pods behind it.
+/// A LoadBalancer Service and its backend pods.
 #[derive(Clone, Debug)]
 pub(crate) struct Service {
     pub(crate) vip: SocketAddr,
     pub(crate) pods: Vec<SocketAddr>,
-    /// `externalTrafficPolicy: Local`: the pods are on this node, and see the client's address, as
-    /// with Naru. Elsewhere they have to answer to the balancer.
-    pub(crate) local: bool,
+    /// Whether the Service has `externalTrafficPolicy: Local`. If so, the pods are on this node and
+    /// see the client's address, as with Naru. Otherwise traffic is masqueraded so that replies
+    /// return through this node.
+    pub(crate) has_local_traffic_policy: bool,
 }
 
 // === impl Service ===
 
 impl Service {
-    /// The network of all pods, which are no external clients.
-    const fn cluster(&self) -> &'static str {
+    /// Returns the cluster's pod CIDR. Sources in this range are not treated as external clients.
+    const fn cluster_cidr(&self) -> &'static str {
         match self.vip {
             SocketAddr::V4(_) => "10.244.0.0/16",
             SocketAddr::V6(_) => "fd00:2441::/32",
@@ -25,17 +26,18 @@ impl Service {
     }
 }
 
-/// The rules of mode `nftables`, for services of one family: a verdict map by address, protocol and
-/// port, a chain a service that draws a pod, a chain a pod that rewrites.
-pub(crate) fn nftables(services: &[Service]) -> String {
-    let (ip, addr) = match services.iter().all(|it| it.vip.is_ipv4()) {
+/// Returns kube-proxy's nftables ruleset for services of one address family. It has a verdict map
+/// keyed by address, protocol and port, one chain per service that picks a random pod, and one DNAT
+/// chain per pod.
+pub(crate) fn nftables_ruleset(services: &[Service]) -> String {
+    let (ip, addr) = match services.iter().all(|service| service.vip.is_ipv4()) {
         true => ("ip", "ipv4_addr"),
         false => ("ip6", "ipv6_addr"),
     };
     let (mut chains, mut elements) = (String::new(), Vec::new());
     for service in services {
         let (vip, port) = (service.vip.ip(), service.vip.port());
-        let mut draws = Vec::new();
+        let mut endpoint_verdicts = Vec::new();
         for (n, pod) in service.pods.iter().enumerate() {
             chains += &format!(
                 "chain endpoint-{port}-{n} {{
@@ -44,18 +46,18 @@ pub(crate) fn nftables(services: &[Service]) -> String {
                  }}\n",
                 pod.ip()
             );
-            draws.push(format!("{n} : goto endpoint-{port}-{n}"));
+            endpoint_verdicts.push(format!("{n} : goto endpoint-{port}-{n}"));
         }
-        let (count, draws) = (draws.len(), draws.join(", "));
+        let (count, endpoint_verdicts) = (endpoint_verdicts.len(), endpoint_verdicts.join(", "));
         for chain in ["service", "service-local"] {
             chains += &format!(
-                "chain {chain}-{port} {{ numgen random mod {count} vmap {{ {draws} }}; }}\n"
+                "chain {chain}-{port} {{ numgen random mod {count} vmap {{ {endpoint_verdicts} }}; }}\n"
             );
         }
-        let cluster = service.cluster();
-        let rules = match service.local {
+        let cluster_cidr = service.cluster_cidr();
+        let rules = match service.has_local_traffic_policy {
             true => format!(
-                "{ip} saddr {cluster} goto service-{port}
+                "{ip} saddr {cluster_cidr} goto service-{port}
                  fib saddr type local jump mark-for-masquerade
                  fib saddr type local goto service-{port}
                  goto service-local-{port}"
@@ -127,24 +129,25 @@ pub(crate) fn nftables(services: &[Service]) -> String {
     )
 }
 
-/// The rules of mode `iptables`, for a service whose pods are on this node.
-pub(crate) fn iptables(service: &Service) -> String {
-    let (vip, port, cluster) = (service.vip.ip(), service.vip.port(), service.cluster());
+/// Returns kube-proxy's iptables rules, in `iptables-restore` format, for a service whose pods are
+/// on this node.
+pub(crate) fn iptables_ruleset(service: &Service) -> String {
+    let (vip, port, cluster_cidr) = (service.vip.ip(), service.vip.port(), service.cluster_cidr());
     let (mut chains, mut rules) = (String::new(), String::new());
     for (n, pod) in service.pods.iter().enumerate() {
         let (endpoint, ip) = (format!("KUBE-SEP-{n:016}"), pod.ip());
         let comment = format!("-m comment --comment \"bench/web -> {pod}\"");
         chains += &format!(":{endpoint} - [0:0]\n");
-        // The last one takes what is left.
-        let chance = match service.pods.len() - n {
+        // The last endpoint's rule is unconditional and takes all remaining connections.
+        let probability_match = match service.pods.len() - n {
             1 => String::new(),
-            left => {
-                let chance = 1.0 / left as f64;
-                format!("-m statistic --mode random --probability {chance:.10} ")
+            remaining => {
+                let probability = 1.0 / remaining as f64;
+                format!("-m statistic --mode random --probability {probability:.10} ")
             }
         };
         for chain in ["KUBE-SVC-WEB", "KUBE-SVL-WEB"] {
-            rules += &format!("-A {chain} {comment} {chance}-j {endpoint}\n");
+            rules += &format!("-A {chain} {comment} {probability_match}-j {endpoint}\n");
         }
         rules += &format!(
             "-A {endpoint} {comment} -s {ip} -j KUBE-MARK-MASQ
@@ -198,7 +201,7 @@ COMMIT
 -A KUBE-POSTROUTING -m comment --comment \"kubernetes service traffic requiring SNAT\" -j MASQUERADE --random-fully
 -A KUBE-SERVICES -m comment --comment \"bench/web loadbalancer IP\" -m tcp -p tcp -d {vip} --dport {port} -j KUBE-EXT-WEB
 -A KUBE-SERVICES -m comment --comment \"kubernetes service nodeports; NOTE: this must be the last rule in this chain\" -m addrtype --dst-type LOCAL -j KUBE-NODEPORTS
--A KUBE-EXT-WEB -m comment --comment \"pod traffic for bench/web external destinations\" -s {cluster} -j KUBE-SVC-WEB
+-A KUBE-EXT-WEB -m comment --comment \"pod traffic for bench/web external destinations\" -s {cluster_cidr} -j KUBE-SVC-WEB
 -A KUBE-EXT-WEB -m comment --comment \"masquerade LOCAL traffic for bench/web external destinations\" -m addrtype --src-type LOCAL -j KUBE-MARK-MASQ
 -A KUBE-EXT-WEB -m comment --comment \"route LOCAL traffic for bench/web external destinations\" -m addrtype --src-type LOCAL -j KUBE-SVC-WEB
 -A KUBE-EXT-WEB -j KUBE-SVL-WEB
@@ -212,32 +215,33 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn service(vip: &str, pods: [&str; 2], local: bool) -> Service {
+    fn service_with_pods(vip: &str, pods: [&str; 2], local: bool) -> Service {
         Service {
             vip: vip.parse().unwrap(),
-            pods: pods.map(|it| it.parse().unwrap()).into(),
-            local,
+            pods: pods.map(|pod| pod.parse().unwrap()).into(),
+            has_local_traffic_policy: local,
         }
     }
 
     #[test]
-    fn a_service_draws_among_its_pods() {
+    fn rules_pick_a_random_pod_and_masquerade_only_for_remote_pods() {
         let v4 = ["10.244.1.2:80", "10.244.1.3:80"];
         let v6 = ["[fd00:2441::2]:80", "[fd00:2441::3]:80"];
         for (vip, pods) in [("192.168.56.11:80", v4), ("[fd00:56::b]:80", v6)] {
-            let service = |local| service(vip, pods, local);
-            let rules = nftables(&[service(true)]);
-            let draw = "random mod 2 vmap { 0 : goto endpoint-80-0, 1 : goto endpoint-80-1 }";
-            assert!(rules.contains(draw), "{rules}");
+            let service = |local| service_with_pods(vip, pods, local);
+            let rules = nftables_ruleset(&[service(true)]);
+            let random_choice =
+                "random mod 2 vmap { 0 : goto endpoint-80-0, 1 : goto endpoint-80-1 }";
+            assert!(rules.contains(random_choice), "{rules}");
             let masquerades = "chain external-80 {\njump mark-for-masquerade";
             assert!(!rules.contains(masquerades), "{rules}");
-            assert!(nftables(&[service(false)]).contains(masquerades));
-            let rules = iptables(&service(true));
+            assert!(nftables_ruleset(&[service(false)]).contains(masquerades));
+            let rules = iptables_ruleset(&service(true));
             for pod in pods {
                 let endpoint = format!("-j DNAT --to-destination {pod}\n");
                 assert!(rules.contains(&endpoint), "{rules}");
             }
-            // All but the last, by two chains.
+            // Every pod except the last has a probability rule in each of the two service chains.
             assert_eq!(rules.matches("--probability 0.5").count(), 2);
         }
     }

@@ -1,4 +1,4 @@
-//! What the LANs of several benchmarks have in common.
+//! Topology, services and agent options shared by the benchmarks that run on a lab LAN.
 
 use std::{
     net::Ipv4Addr,
@@ -11,84 +11,102 @@ use anyhow::{Context, Result, ensure};
 use lb_common::{Algorithm, Mode};
 use naru_lab::{Agent, AgentOptions, Lab, Manifests, PodKind, PodSpec, ServiceSpec, Topology};
 
-/// The node that balances by Naru.
-pub(crate) const NARU: &str = "naru";
-/// Has the pods of another node.
-pub(crate) const FAR: &str = "far";
-/// Likewise, and runs Naru, which is handed over to.
-pub(crate) const FAR_NARU: &str = "far-naru";
-/// The port of pods.
-pub(crate) const PORT: u16 = 80;
-/// The port of a service over UDP.
-pub(crate) const DATAGRAMS: u16 = 90;
-/// A source address that is for nothing else: 64,512 ports a pod.
-const SNAT: &str = "192.168.56.60";
+/// Name of the node on which Naru balances the traffic.
+pub(crate) const NARU_NODE: &str = "naru";
+/// Name of the node that hosts remote pods and does not run Naru.
+pub(crate) const REMOTE_NODE: &str = "far";
+/// Name of the node that hosts remote pods and runs Naru, so that it can receive DSR traffic.
+pub(crate) const REMOTE_DSR_NODE: &str = "far-naru";
+/// The port on which the pods listen.
+pub(crate) const POD_PORT: u16 = 80;
+/// The frontend port of the UDP service.
+pub(crate) const UDP_SERVICE_PORT: u16 = 90;
+/// A dedicated SNAT address, which provides 64,512 source ports per pod.
+const SNAT_ADDRESS: &str = "192.168.56.60";
 
-/// A LAN with nodes of these names, each with so many pods that serve HTTP.
-pub(crate) fn topology(nodes: &[&str], pods: usize) -> Topology {
-    let mut topology = Topology::nuc_of(nodes.len() as u8);
+/// Returns a LAN topology with the named nodes and `pods_per_node` HTTP pods on each.
+pub(crate) fn topology_with_http_pods(nodes: &[&str], pods_per_node: usize) -> Topology {
+    let mut topology = Topology::with_node_count(nodes.len() as u8);
     for (node, name) in topology.nodes.iter_mut().zip(nodes) {
         node.name = (*name).to_owned();
     }
-    topology.add_pods("web", PodKind::Http, PORT, pods * nodes.len());
+    topology.add_pods("web", PodKind::Nginx, POD_PORT, pods_per_node * nodes.len());
     topology
 }
 
-pub(crate) fn pods_of<'a>(lab: &'a Lab, node: &'a str) -> impl Iterator<Item = &'a PodSpec> {
+pub(crate) fn pods_on_node<'a>(lab: &'a Lab, node: &'a str) -> impl Iterator<Item = &'a PodSpec> {
     let pods = lab.topology().pods.iter();
     pods.filter(move |pod| pod.node == node)
 }
 
-/// The node whose pods [`NARU`] reaches by a mode.
-pub(crate) const fn behind(way: Mode) -> &'static str {
-    match way {
-        Mode::Local => NARU,
-        Mode::Nat => FAR,
-        Mode::Dsr => FAR_NARU,
+/// Returns the name of the node that hosts the backends which [`NARU_NODE`] reaches in the given
+/// forwarding mode.
+pub(crate) const fn backend_node_for_mode(mode: Mode) -> &'static str {
+    match mode {
+        Mode::Local => NARU_NODE,
+        Mode::Nat => REMOTE_NODE,
+        Mode::Dsr => REMOTE_DSR_NODE,
     }
 }
 
-/// A service for pods that are reached by this mode.
-pub(crate) fn service(way: Mode, algorithm: Algorithm, vip: Ipv4Addr, port: u16) -> ServiceSpec {
-    let name = format!("{}-{}", way.name(), algorithm.name());
-    // A port of its own: a pod's sockets are in TIME_WAIT for a minute after another's turn.
-    let target = PORT + u16::from(algorithm == Algorithm::Maglev);
-    let service = ServiceSpec::new(&name, vip, port, target).by(algorithm);
-    match way {
-        Mode::Dsr => service.annotated("naru.dev/mode", "dsr"),
+/// Returns the spec of a Service with the given forwarding mode and algorithm, named
+/// `<mode>-<algorithm>`.
+pub(crate) fn service_spec(
+    mode: Mode,
+    algorithm: Algorithm,
+    vip: Ipv4Addr,
+    port: u16,
+) -> ServiceSpec {
+    let name = format!("{}-{}", mode.name(), algorithm.name());
+    // Each algorithm gets its own target port, because a pod's sockets stay in TIME_WAIT for a
+    // minute after the previous candidate's run.
+    let target = POD_PORT + u16::from(algorithm == Algorithm::Maglev);
+    let service = ServiceSpec::new(&name, vip, port, target).with_algorithm(algorithm);
+    match mode {
+        Mode::Dsr => service.with_annotation("naru.dev/mode", "dsr"),
         Mode::Local | Mode::Nat => service,
     }
 }
 
-/// What the agent on a node is told.
-pub(crate) fn options(naru: &Path, manifests: &Manifests, node: &str) -> AgentOptions {
-    let options = AgentOptions::new(naru).manifests(manifests);
+/// Returns the agent options for `node`. Only the balancing node announces VIPs and has a SNAT
+/// address.
+pub(crate) fn agent_options(naru: &Path, manifests: &Manifests, node: &str) -> AgentOptions {
+    let options = AgentOptions::new(naru).with_manifests(manifests);
     match node {
-        NARU => options.args(["--snat-address", SNAT]),
+        NARU_NODE => options.args(["--snat-address", SNAT_ADDRESS]),
         _ => options.arg("--no-announce"),
     }
 }
 
-/// Numbers of one mode under the name of another would be worse than none.
-pub(crate) fn check_modes(agent: &Agent) -> Result<()> {
-    let backends = agent.json(&["backends"])?;
+/// Checks that each backend uses the forwarding mode in its service's name, so that no result is
+/// reported under the wrong mode.
+pub(crate) fn check_forwarding_modes(agent: &Agent) -> Result<()> {
+    let backends = agent.run_cli_json(&["backends"])?;
     let backends = backends.as_array().context("no list of backends")?;
     ensure!(!backends.is_empty(), "no backends");
     for backend in backends {
         let (service, mode) = (&backend["service"], &backend["mode"]);
-        let name = service.as_str().and_then(|it| it.rsplit('/').next());
-        let wanted = name.and_then(|it| it.split('-').next());
-        ensure!(mode.as_str() == wanted, "{service} is served by {mode}");
+        let name = service
+            .as_str()
+            .and_then(|full_name| full_name.rsplit('/').next());
+        let expected_mode = name.and_then(|name| name.split('-').next());
+        ensure!(
+            mode.as_str() == expected_mode,
+            "{service} uses the unexpected forwarding mode {mode}"
+        );
     }
     Ok(())
 }
 
-/// Tries until it works; after so long fails as it did last.
-pub(crate) fn retry<T>(patience: Duration, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
-    let began = Instant::now();
+/// Calls `attempt` every 10 ms until it succeeds. Returns the last error once `timeout` has passed.
+pub(crate) fn retry_until_ok<T>(
+    timeout: Duration,
+    mut attempt: impl FnMut() -> Result<T>,
+) -> Result<T> {
+    let start = Instant::now();
     loop {
         let outcome = attempt();
-        if outcome.is_ok() || began.elapsed() > patience {
+        if outcome.is_ok() || start.elapsed() > timeout {
             return outcome;
         }
         sleep(Duration::from_millis(10));

@@ -5,11 +5,11 @@
 #[allow(dead_code, unreachable_pub, reason = "the generator compiles it too")]
 mod shared;
 
-pub(crate) use self::shared::{Plan, Seen, Watch};
+pub(crate) use self::shared::{CaptureConfig, CapturedFrame, GeneratorConfig};
 
 // SAFETY: `repr(C)` over integers, without padding. Any bit pattern is valid.
-unsafe impl aya::Pod for Plan {}
+unsafe impl aya::Pod for GeneratorConfig {}
 // SAFETY: `repr(C)` over integers, without padding. Any bit pattern is valid.
-unsafe impl aya::Pod for Seen {}
+unsafe impl aya::Pod for CapturedFrame {}
 // SAFETY: `repr(C)` over integers, without padding. Any bit pattern is valid.
-unsafe impl aya::Pod for Watch {}
+unsafe impl aya::Pod for CaptureConfig {}

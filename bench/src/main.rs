@@ -1,7 +1,8 @@
-//! What Naru costs, beside other ways to do the same: `cargo xtask bench`.
+//! Benchmarks that compare Naru with other load balancers and with plain forwarding. Run them with
+//! `cargo xtask bench`.
 //!
-//! Every benchmark names what it compares by [`kind`], repeats by [`rounds`] and ends in a
-//! [`report`].
+//! Every benchmark names its candidates with [`kind`], repeats its measurements with [`rounds`] and
+//! outputs the results with [`report`].
 #![deny(unsafe_code)]
 
 mod args;
@@ -25,11 +26,11 @@ use anyhow::{Context, Result};
 use clap::Parser;
 
 use crate::{
-    args::{Bench, Common},
+    args::{Bench, CommonArgs},
     report::Report,
 };
 
-/// Measures Naru.
+/// Runs Naru's benchmarks.
 #[derive(Parser)]
 struct Cli {
     #[command(subcommand)]
@@ -37,7 +38,7 @@ struct Cli {
 }
 
 fn main() -> ExitCode {
-    match run(Cli::parse().bench) {
+    match run_benchmarks(Cli::parse().bench) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
@@ -47,66 +48,76 @@ fn main() -> ExitCode {
     }
 }
 
-/// Measures; says whether all has gone well and all bounds are kept.
-fn run(bench: Bench) -> Result<bool> {
+/// Runs the selected benchmarks. Returns whether all of them succeeded and met their performance
+/// targets.
+fn run_benchmarks(bench: Bench) -> Result<bool> {
     let benches = match bench {
         Bench::All(_) => ["forward", "connect", "update", "scale"]
-            .map(one_of_all)
+            .map(parse_args_for_benchmark)
             .into(),
-        one => vec![one],
+        single => vec![single],
     };
-    let (mut well, mut rows) = (true, Vec::new());
+    let (mut all_passed, mut rows) = (true, Vec::new());
     for bench in &benches {
-        let (name, common) = bench.parts();
+        let (name, common) = bench.name_and_common_args();
         if common.write {
-            // What cannot be written in the end is no reason to wait for it.
-            report::page(name, common)?;
+            // Fail now, not after a long measurement, if the documentation page cannot take the
+            // results.
+            report::read_docs_page(name, common)?;
         }
-        let told = measure(bench).and_then(|report| {
+        let outcome = run_benchmark(bench).and_then(|report| {
             let report = Report { name, ..report };
-            rows.extend(report.json());
-            report.tell(common)
+            rows.extend(report.json_rows());
+            report.print_and_write(common)
         });
-        well &= told.unwrap_or_else(|error| {
+        all_passed &= outcome.unwrap_or_else(|error| {
             eprintln!("naru-bench {name}: {error:#}");
             false
         });
-        // Whoever interrupts a later one keeps what was measured before.
+        // Write after each benchmark, so that interrupting a later one does not lose the earlier
+        // results.
         if let Some(path) = &common.json {
-            report::write(path, &(serde_json::to_string_pretty(&rows)? + "\n"))?;
+            report::write_output_file(path, &(serde_json::to_string_pretty(&rows)? + "\n"))?;
         }
     }
-    Ok(well)
+    Ok(all_passed)
 }
 
-fn measure(bench: &Bench) -> Result<Report> {
+fn run_benchmark(bench: &Bench) -> Result<Report> {
     match bench {
-        Bench::Forward(args) => packets::forward(args),
-        Bench::Connect(args) => connect::run(args),
-        Bench::Update(args) => update::run(args),
-        Bench::Scale(args) => scale::run(args),
-        Bench::Failover(args) => failover::run(args),
+        Bench::Forward(args) => packets::run_forward_benchmark(args),
+        Bench::Connect(args) => connect::run_benchmark(args),
+        Bench::Update(args) => update::run_benchmark(args),
+        Bench::Scale(args) => scale::run_benchmark(args),
+        Bench::Failover(args) => failover::run_benchmark(args),
         Bench::All(_) => Ok(Report::default()),
     }
 }
 
-/// One benchmark with the options that all were given.
-fn one_of_all(name: &str) -> Bench {
-    let words = env::args().enumerate();
-    Cli::parse_from(words.map(|(index, word)| if index == 1 { name.to_owned() } else { word }))
-        .bench
+/// Parses the command line again with the subcommand `all` replaced by `name`, so that this
+/// benchmark gets the options given to `all`.
+fn parse_args_for_benchmark(name: &str) -> Bench {
+    let arguments = env::args().enumerate();
+    Cli::parse_from(arguments.map(|(index, argument)| {
+        if index == 1 {
+            name.to_owned()
+        } else {
+            argument
+        }
+    }))
+    .bench
 }
 
-/// The `naru` that was built with this program.
-fn naru() -> Result<PathBuf> {
-    let own = env::current_exe().context("the running program")?;
-    Ok(own.with_file_name("naru"))
+/// Returns the path of the `naru` binary that was built together with this program.
+fn naru_binary_path() -> Result<PathBuf> {
+    let current_exe = env::current_exe().context("the running program")?;
+    Ok(current_exe.with_file_name("naru"))
 }
 
 // === impl Bench ===
 
 impl Bench {
-    fn parts(&self) -> (&'static str, &Common) {
+    fn name_and_common_args(&self) -> (&'static str, &CommonArgs) {
         match self {
             Self::Forward(args) => ("forward", &args.common),
             Self::Connect(args) => ("connect", &args.common),

@@ -1,4 +1,4 @@
-//! What an agent's pinned maps take, and how many flows they have records of.
+//! Measures the memory use of an agent's pinned BPF maps and counts their flow entries.
 
 use std::{
     fs,
@@ -8,19 +8,19 @@ use std::{
 
 use anyhow::{Context, Result};
 use aya::maps::MapData;
-use lb_node::datapath::Records;
+use lb_node::datapath::FlowTables;
 
-/// How many flows and replies there are records of.
-pub(crate) fn records(pin_dir: &Path) -> Result<usize> {
-    let records = Records::open(pin_dir)?;
-    Ok(records.iter().count() + records.replies().count())
+/// Returns the total number of entries in the flow table and the reply table.
+pub(crate) fn count_flow_entries(pin_dir: &Path) -> Result<usize> {
+    let tables = FlowTables::open(pin_dir)?;
+    Ok(tables.iter().count() + tables.reply_tuples().count())
 }
 
-/// Bytes of all maps below a pin directory, as the kernel counts them.
-pub(crate) fn bytes(pin_dir: &Path) -> Result<u64> {
+/// Returns the memory, in bytes, that the kernel accounts to all maps pinned under `pin_dir`.
+pub(crate) fn total_memory_bytes(pin_dir: &Path) -> Result<u64> {
     let mut bytes = 0;
-    for dir in entries(pin_dir)? {
-        // `v` and the version of what they hold.
+    for dir in list_directory(pin_dir)? {
+        // Maps are pinned in subdirectories named `v<ABI version>`.
         if !dir
             .file_name()
             .unwrap_or_default()
@@ -29,23 +29,23 @@ pub(crate) fn bytes(pin_dir: &Path) -> Result<u64> {
         {
             continue;
         }
-        for pin in entries(&dir)? {
-            bytes += bytes_of(&pin).with_context(|| pin.display().to_string())?;
+        for pin in list_directory(&dir)? {
+            bytes += map_memory_bytes(&pin).with_context(|| pin.display().to_string())?;
         }
     }
     Ok(bytes)
 }
 
-fn entries(dir: &Path) -> Result<Vec<PathBuf>> {
+fn list_directory(dir: &Path) -> Result<Vec<PathBuf>> {
     let entries = fs::read_dir(dir).with_context(|| dir.display().to_string())?;
     entries.map(|entry| Ok(entry?.path())).collect()
 }
 
-fn bytes_of(pin: &Path) -> Result<u64> {
+fn map_memory_bytes(pin: &Path) -> Result<u64> {
     let map = MapData::from_pin(pin)?;
     let path = format!("/proc/self/fdinfo/{}", map.fd().as_fd().as_raw_fd());
     let text = fs::read_to_string(&path).context(path)?;
     let bytes = text.lines().find_map(|line| line.strip_prefix("memlock:"));
-    let bytes = bytes.context("the kernel does not say what it takes")?;
+    let bytes = bytes.context("the map's fdinfo has no memlock field")?;
     Ok(bytes.trim().parse()?)
 }

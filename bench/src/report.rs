@@ -1,4 +1,4 @@
-//! What was measured, for people, as JSON, and on the pages of docs.
+//! Outputs benchmark results as terminal tables, as JSON, and into the documentation pages.
 
 use std::{fmt::Display, fs, path::Path};
 
@@ -6,36 +6,38 @@ use anyhow::{Context, Result};
 use comfy_table::{CellAlignment, Table, presets};
 use serde_json::{Map, Value};
 
-use crate::{args::Common, plot::Chart};
+use crate::{args::CommonArgs, plot::Chart};
 
-/// A line of a table, or a part of one: what belongs to the same case stands in one line.
+/// A table row, or part of one: rows with the same table title and case name are merged into one
+/// line.
 #[derive(Clone, Debug)]
 pub(crate) struct Row {
-    table: String,
-    pub(crate) case: String,
-    /// Each with the column that it stands in.
+    table_title: String,
+    pub(crate) case_name: String,
+    /// The table cells, as (column heading, text) pairs.
     cells: Vec<(String, String)>,
-    /// What JSON has of it.
-    values: Map<String, Value>,
+    /// The values for the JSON output, by key.
+    json_values: Map<String, Value>,
 }
 
-/// All that a benchmark has to say.
+/// The results of one benchmark: table rows, charts and checks against performance targets.
 #[derive(Default)]
 pub(crate) struct Report {
-    /// The benchmark's name, which its markers on a page have.
+    /// The benchmark's name, which also names the markers around its tables in the documentation
+    /// page.
     pub(crate) name: &'static str,
     pub(crate) rows: Vec<Row>,
-    /// Pictures by file name, as SVG.
-    pub(crate) pictures: Vec<(String, String)>,
-    /// What was aimed at, each with whether it is reached.
-    pub(crate) bounds: Vec<(String, bool)>,
+    /// The rendered charts, as (file name, SVG document) pairs.
+    pub(crate) charts: Vec<(String, String)>,
+    /// The performance targets, as (description, whether the target was met) pairs.
+    pub(crate) target_checks: Vec<(String, bool)>,
 }
 
-/// Rows with the same title, laid out.
-struct Sheet<'a> {
+/// All rows that share a table title, arranged into columns.
+struct ResultTable<'a> {
     title: &'a str,
-    head: Vec<&'a str>,
-    lines: Vec<Vec<&'a str>>,
+    column_headings: Vec<&'a str>,
+    rows: Vec<Vec<&'a str>>,
 }
 
 // === impl Row ===
@@ -43,161 +45,192 @@ struct Sheet<'a> {
 impl Row {
     pub(crate) fn new(table: impl Into<String>, case: impl Into<String>) -> Self {
         Self {
-            table: table.into(),
-            case: case.into(),
+            table_title: table.into(),
+            case_name: case.into(),
             cells: Vec::new(),
-            values: Map::new(),
+            json_values: Map::new(),
         }
     }
 
-    /// A value that stands in JSON alone.
+    /// Adds a value that appears only in the JSON output.
     #[must_use]
-    pub(crate) fn with(mut self, name: &str, value: impl Into<Value>) -> Self {
-        self.values.insert(name.to_owned(), value.into());
+    pub(crate) fn with_json_value(mut self, key: &str, value: impl Into<Value>) -> Self {
+        self.json_values.insert(key.to_owned(), value.into());
         self
     }
 
-    /// A text that stands in the table alone.
+    /// Adds a cell that appears only in the table.
     #[must_use]
-    pub(crate) fn cell(mut self, column: impl Into<String>, text: impl Into<String>) -> Self {
+    pub(crate) fn with_cell(mut self, column: impl Into<String>, text: impl Into<String>) -> Self {
         self.cells.push((column.into(), text.into()));
         self
     }
 
-    /// A value with a column of its own.
+    /// Adds a number both to the table, under `column`, and to the JSON output, under `key`.
     #[must_use]
-    pub(crate) fn column(self, column: &str, name: &str, value: f64) -> Self {
-        self.with(name, value).cell(column, number(value))
+    pub(crate) fn with_number(self, column: &str, key: &str, value: f64) -> Self {
+        self.with_json_value(key, value)
+            .with_cell(column, format_number(value))
     }
 
-    /// How many of all, with a column of its own.
+    /// Adds the cell "`count` of `total`" to the table, and `count` to the JSON output under `key`.
     #[must_use]
-    pub(crate) fn share<N>(self, column: impl Into<String>, name: &str, part: N, all: N) -> Self
+    pub(crate) fn with_count_of_total<N>(
+        self,
+        column: impl Into<String>,
+        key: &str,
+        count: N,
+        total: N,
+    ) -> Self
     where
         N: Copy + Display + Into<Value>,
     {
-        self.with(name, part)
-            .cell(column, format!("{part} of {all}"))
+        self.with_json_value(key, count)
+            .with_cell(column, format!("{count} of {total}"))
     }
 
-    /// Times in ms, as median, 99th percentile and maximum; columns and names begin with `of`.
+    /// Adds the median, 99th percentile and maximum of `times_ms`. Column headings and JSON keys
+    /// start with `prefix`.
     #[must_use]
-    pub(crate) fn times(mut self, of: &str, times: &[f64]) -> Self {
-        for (name, share) in [("p50", 0.5), ("p99", 0.99), ("max", 1.0)] {
-            let value = crate::rounds::quantile(times, share);
-            let (column, name) = match of {
+    pub(crate) fn times_ms(mut self, prefix: &str, times: &[f64]) -> Self {
+        for (name, fraction) in [("p50", 0.5), ("p99", 0.99), ("max", 1.0)] {
+            let value = crate::rounds::quantile(times, fraction);
+            let (column, name) = match prefix {
                 "" => (format!("{name}, ms"), format!("{name}_ms")),
-                of => (format!("{of} {name}, ms"), format!("{of}_{name}_ms")),
+                prefix => (
+                    format!("{prefix} {name}, ms"),
+                    format!("{prefix}_{name}_ms"),
+                ),
             };
-            self = self.with(&name, value).cell(column, format!("{value:.2}"));
+            self = self
+                .with_json_value(&name, value)
+                .with_cell(column, format!("{value:.2}"));
         }
         self
     }
 
-    pub(crate) fn get(&self, name: &str) -> Option<f64> {
-        self.values.get(name)?.as_f64()
+    pub(crate) fn json_number(&self, key: &str) -> Option<f64> {
+        self.json_values.get(key)?.as_f64()
     }
 
-    /// In one line, while others are still being measured.
-    pub(crate) fn line(&self) -> String {
+    /// Formats the row as a single line, for progress output while other cases are still running.
+    pub(crate) fn format_line(&self) -> String {
         let cells = self.cells.iter();
         let cells = cells.map(|(column, text)| format!("{column} {text}"));
-        format!("{}: {}", self.case, cells.collect::<Vec<_>>().join("; "))
+        format!(
+            "{}: {}",
+            self.case_name,
+            cells.collect::<Vec<_>>().join("; ")
+        )
     }
 }
 
 // === impl Report ===
 
 impl Report {
-    /// Prints it, and writes pictures and the page where that is asked for. Says whether all
-    /// bounds are kept.
-    pub(crate) fn tell(&self, common: &Common) -> Result<bool> {
-        let sheets = self.sheets();
-        for sheet in &sheets {
-            println!("\n{}\n{}", sheet.title, sheet.table());
+    /// Prints the tables and target checks, and writes the charts and the documentation page if the
+    /// arguments request it. Returns whether all targets were met.
+    pub(crate) fn print_and_write(&self, common: &CommonArgs) -> Result<bool> {
+        let result_tables = self.group_into_tables();
+        for result_table in &result_tables {
+            println!(
+                "\n{}\n{}",
+                result_table.title,
+                result_table.to_terminal_table()
+            );
         }
-        for (what, kept) in &self.bounds {
-            println!("{}: {what}", if *kept { "kept" } else { "MISSED" });
+        for (description, met) in &self.target_checks {
+            println!("{}: {description}", if *met { "met" } else { "MISSED" });
         }
         if let Some(dir) = &common.plot {
             fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;
-            for (name, svg) in &self.pictures {
-                write(&dir.join(name), svg)?;
+            for (name, svg) in &self.charts {
+                write_output_file(&dir.join(name), svg)?;
             }
         }
         if common.write {
-            let (path, page) = page(self.name, common)?;
-            let shown = self.pictures.iter();
-            for (name, svg) in shown.filter(|(name, _)| page.contains(name.as_str())) {
-                write(&common.docs.join(name), svg)?;
+            let (path, page) = read_docs_page(self.name, common)?;
+            let charts = self.charts.iter();
+            for (name, svg) in charts.filter(|(name, _)| page.contains(name.as_str())) {
+                write_output_file(&common.docs.join(name), svg)?;
             }
-            let tables: String = sheets.iter().map(Sheet::markdown).collect();
-            let text = format!("{tables}By `{}` {}.\n", command(), machine());
-            write(&path, &replace(&page, self.name, &text)?)?;
+            let tables: String = result_tables.iter().map(ResultTable::to_markdown).collect();
+            let text = format!(
+                "{tables}By `{}` {}.\n",
+                reproduction_command(),
+                describe_machine()
+            );
+            write_output_file(&path, &replace_between_markers(&page, self.name, &text)?)?;
         }
-        Ok(self.bounds.iter().all(|(_, kept)| *kept))
+        Ok(self.target_checks.iter().all(|(_, met)| *met))
     }
 
-    /// The same as JSON.
-    pub(crate) fn json(&self) -> impl Iterator<Item = Value> {
+    /// Returns one JSON object for each row that has JSON values.
+    pub(crate) fn json_rows(&self) -> impl Iterator<Item = Value> {
         self.rows
             .iter()
-            .filter(|row| !row.values.is_empty())
+            .filter(|row| !row.json_values.is_empty())
             .map(|row| {
-                let mut all = Map::new();
-                all.insert("bench".to_owned(), self.name.into());
-                all.insert("table".to_owned(), row.table.clone().into());
-                all.insert("case".to_owned(), row.case.clone().into());
-                all.extend(row.values.clone());
-                all.into()
+                let mut object = Map::new();
+                object.insert("bench".to_owned(), self.name.into());
+                object.insert("table".to_owned(), row.table_title.clone().into());
+                object.insert("case".to_owned(), row.case_name.clone().into());
+                object.extend(row.json_values.clone());
+                object.into()
             })
     }
 
-    /// A picture of bars.
-    pub(crate) fn draw(&mut self, name: &str, chart: &Chart<'_>) -> Result<()> {
+    /// Renders `chart` and adds it to the report under the file name `name`, unless it has no bars.
+    pub(crate) fn add_chart(&mut self, name: &str, chart: &Chart<'_>) -> Result<()> {
         if !chart.bars.is_empty() {
-            self.pictures.push((name.to_owned(), chart.draw()?));
+            self.charts.push((name.to_owned(), chart.render_svg()?));
         }
         Ok(())
     }
 
-    fn sheets(&self) -> Vec<Sheet<'_>> {
-        let titles = distinct(self.rows.iter().map(|row| row.table.as_str()));
-        let sheet = |title| {
-            let rows = || self.rows.iter().filter(move |row| row.table == title);
-            let columns = distinct(rows().flat_map(|row| row.cells.iter().map(|it| it.0.as_str())));
-            let cases = distinct(rows().map(|row| row.case.as_str()));
+    fn group_into_tables(&self) -> Vec<ResultTable<'_>> {
+        let titles = distinct_in_order(self.rows.iter().map(|row| row.table_title.as_str()));
+        let build_table = |title| {
+            let rows = || self.rows.iter().filter(move |row| row.table_title == title);
+            let columns = distinct_in_order(
+                rows().flat_map(|row| row.cells.iter().map(|cell| cell.0.as_str())),
+            );
+            let cases = distinct_in_order(rows().map(|row| row.case_name.as_str()));
             let line = |case| {
                 let cells = columns.iter().map(|column| {
                     let mut cells = rows()
-                        .filter(|row| row.case == case)
-                        .flat_map(|it| &it.cells);
+                        .filter(|row| row.case_name == case)
+                        .flat_map(|row| &row.cells);
                     let cell = cells.find(|cell| cell.0 == *column);
                     cell.map_or("", |cell| cell.1.as_str())
                 });
                 std::iter::once(case).chain(cells).collect()
             };
-            Sheet {
+            ResultTable {
                 title,
-                lines: cases.into_iter().map(line).collect(),
-                head: std::iter::once("case")
+                rows: cases.into_iter().map(line).collect(),
+                column_headings: std::iter::once("case")
                     .chain(columns.iter().copied())
                     .collect(),
             }
         };
-        titles.into_iter().map(sheet).collect()
+        titles.into_iter().map(build_table).collect()
     }
 }
 
-// === impl Sheet ===
+// === impl ResultTable ===
 
-impl Sheet<'_> {
-    fn table(&self) -> Table {
+impl ResultTable<'_> {
+    fn to_terminal_table(&self) -> Table {
         let mut table = Table::new();
         table
             .load_style(presets::NOTHING)
-            .set_header(self.head.iter().map(|it| it.to_uppercase()))
-            .add_rows(&self.lines);
+            .set_header(
+                self.column_headings
+                    .iter()
+                    .map(|heading| heading.to_uppercase()),
+            )
+            .add_rows(&self.rows);
         for (index, column) in table.column_iter_mut().enumerate() {
             column.set_padding((0, 2));
             if index > 0 {
@@ -207,31 +240,32 @@ impl Sheet<'_> {
         table
     }
 
-    fn markdown(&self) -> String {
+    fn to_markdown(&self) -> String {
         let line = |cells: &[&str]| format!("| {} |\n", cells.join(" | "));
-        let lines: String = self.lines.iter().map(|it| line(it)).collect();
-        let rule = "--:|".repeat(self.head.len() - 1);
+        let lines: String = self.rows.iter().map(|cells| line(cells)).collect();
+        let rule = "--:|".repeat(self.column_headings.len() - 1);
         format!(
             "### {}\n\n{}|---|{rule}\n{lines}\n",
             self.title,
-            line(&self.head)
+            line(&self.column_headings)
         )
     }
 }
 
-/// Each once, in the order in which they came.
-fn distinct<'a>(all: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
+/// Returns the distinct strings in order of first appearance.
+fn distinct_in_order<'a>(items: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
     let mut seen = Vec::new();
-    for one in all {
-        if !seen.contains(&one) {
-            seen.push(one);
+    for item in items {
+        if !seen.contains(&item) {
+            seen.push(item);
         }
     }
     seen
 }
 
-/// Counts in full, and three digits of others.
-fn number(value: f64) -> String {
+/// Formats a number: no decimals for integers and from 100 up, one decimal from 10 up, otherwise
+/// two.
+fn format_number(value: f64) -> String {
     match value.abs() {
         _ if value.fract() == 0.0 => format!("{value:.0}"),
         100.0.. => format!("{value:.0}"),
@@ -240,20 +274,24 @@ fn number(value: f64) -> String {
     }
 }
 
-/// The page of a benchmark, which has to have a place for its tables.
-pub(crate) fn page(name: &str, common: &Common) -> Result<(std::path::PathBuf, String)> {
+/// Returns the path and contents of a benchmark's documentation page. Fails if the page lacks the
+/// markers for the benchmark's tables.
+pub(crate) fn read_docs_page(
+    name: &str,
+    common: &CommonArgs,
+) -> Result<(std::path::PathBuf, String)> {
     let file = match name {
         "failover" | "routed" => "failover.md",
         _ => "measurements.md",
     };
     let path = common.docs.join(file);
     let page = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
-    replace(&page, name, "")?;
+    replace_between_markers(&page, name, "")?;
     Ok((path, page))
 }
 
-/// The page with another text between the markers of this name.
-fn replace(page: &str, name: &str, text: &str) -> Result<String> {
+/// Returns `page` with `text` in place of everything between `<!-- name -->` and `<!-- /name -->`.
+fn replace_between_markers(page: &str, name: &str, text: &str) -> Result<String> {
     let (begin, end) = (format!("<!-- {name} -->"), format!("<!-- /{name} -->"));
     let parts = page.split_once(&begin).and_then(|(head, rest)| {
         let (_, tail) = rest.split_once(&end)?;
@@ -262,19 +300,23 @@ fn replace(page: &str, name: &str, text: &str) -> Result<String> {
     parts.with_context(|| format!("the page has no `{begin}` … `{end}`"))
 }
 
-/// The command that gives the same again.
-fn command() -> String {
-    let told = std::env::args().skip(1).take_while(|it| it != "--docs");
-    let words = ["cargo xtask bench".to_owned()].into_iter().chain(told);
+/// Returns the `cargo xtask bench` command line that reproduces this run.
+fn reproduction_command() -> String {
+    let arguments = std::env::args()
+        .skip(1)
+        .take_while(|argument| argument != "--docs");
+    let words = ["cargo xtask bench".to_owned()]
+        .into_iter()
+        .chain(arguments);
     words.collect::<Vec<_>>().join(" ")
 }
 
-/// What the numbers were measured on.
-fn machine() -> String {
+/// Describes the machine that runs the benchmark: core count, CPU model and kernel version.
+fn describe_machine() -> String {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let read = |path| fs::read_to_string(path).unwrap_or_default();
     let kernel = read("/proc/sys/kernel/osrelease");
-    // A vendor's suffix says nothing to others.
+    // Drop the vendor's version suffix, which is of no use to readers.
     let kernel = kernel.split('-').next().unwrap_or_default().trim();
     let processors = read("/proc/cpuinfo");
     let model = processors
@@ -284,7 +326,7 @@ fn machine() -> String {
     format!("on {cores} cores{model}, Linux {kernel}")
 }
 
-pub(crate) fn write(path: &Path, text: &str) -> Result<()> {
+pub(crate) fn write_output_file(path: &Path, text: &str) -> Result<()> {
     fs::write(path, text).with_context(|| path.display().to_string())?;
     println!("written: {}", path.display());
     Ok(())
@@ -295,8 +337,12 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn report() -> Report {
-        let row = |case: &str, flows: &str| Row::new("ns", case).cell(flows, "100").with("ns", 100);
+    fn sample_report() -> Report {
+        let row = |case: &str, flows: &str| {
+            Row::new("ns", case)
+                .with_cell(flows, "100")
+                .with_json_value("ns", 100)
+        };
         Report {
             name: "forward",
             rows: vec![row("xdp_tx", "1"), row("xdp_tx", "1k"), row("naru", "1k")],
@@ -305,31 +351,36 @@ mod tests {
     }
 
     #[test]
-    fn rows_of_a_case_are_one_line() {
-        let report = report();
+    fn rows_with_the_same_case_name_merge_into_one_table_line() {
+        let report = sample_report();
         let expected = "### ns\n\n| case | 1 | 1k |\n|---|--:|--:|\n\
                         | xdp_tx | 100 | 100 |\n| naru |  | 100 |\n\n";
-        let [sheet] = &report.sheets()[..] else {
+        let [result_table] = &report.group_into_tables()[..] else {
             panic!("one table")
         };
-        assert_eq!(sheet.markdown(), expected);
-        assert!(sheet.table().to_string().starts_with("CASE"));
-        let json: Vec<Value> = report.json().collect();
+        assert_eq!(result_table.to_markdown(), expected);
+        assert!(
+            result_table
+                .to_terminal_table()
+                .to_string()
+                .starts_with("CASE")
+        );
+        let json: Vec<Value> = report.json_rows().collect();
         assert_eq!((json.len(), &json[2]["case"]), (3, &"naru".into()));
     }
 
     #[test]
-    fn only_what_is_between_the_markers_changes() {
+    fn updating_a_page_replaces_only_the_text_between_the_markers() {
         let page = "a\n<!-- x -->\nold\n<!-- /x -->\nz\n";
-        let new = replace(page, "x", "new\n").unwrap();
+        let new = replace_between_markers(page, "x", "new\n").unwrap();
         assert_eq!(new, "a\n<!-- x -->\nnew\n<!-- /x -->\nz\n");
-        assert_eq!(replace(&new, "x", "new\n").unwrap(), new);
-        replace("<!-- x -->\n", "x", "new\n").unwrap_err();
+        assert_eq!(replace_between_markers(&new, "x", "new\n").unwrap(), new);
+        replace_between_markers("<!-- x -->\n", "x", "new\n").unwrap_err();
     }
 
     #[test]
-    fn a_number_has_the_digits_that_say_something() {
-        let all = [3.0, 0.256, 12.34, 1234.5].map(number);
-        assert_eq!(all, ["3", "0.26", "12.3", "1234"]);
+    fn larger_numbers_are_formatted_with_fewer_decimals() {
+        let formatted = [3.0, 0.256, 12.34, 1234.5].map(format_number);
+        assert_eq!(formatted, ["3", "0.26", "12.3", "1234"]);
     }
 }

@@ -1,46 +1,49 @@
-//! Rounds, in each of which everybody has a turn, and the arithmetic on what was measured.
+//! Measures candidates in interleaved rounds, and computes statistics over the samples.
 
 use std::io::{IsTerminal, Write};
 
 use anyhow::Result;
 
-/// Lets all take turns; gives what each has measured, by round. Who fails is reported and has
-/// nothing.
-pub(crate) fn run<C, T>(
-    what: &str,
+/// Measures every candidate once per round. Returns the samples of each candidate in round order. A
+/// candidate that fails is reported, is skipped from then on and has no samples.
+pub(crate) fn measure_interleaved<C, T>(
+    label: &str,
     rounds: u32,
-    all: &mut [C],
-    mut turn: impl FnMut(&mut C) -> Result<T>,
+    candidates: &mut [C],
+    mut measure: impl FnMut(&mut C) -> Result<T>,
 ) -> Vec<Vec<T>> {
-    let mut taken: Vec<Option<Vec<T>>> = all.iter().map(|_| Some(Vec::new())).collect();
+    let mut samples: Vec<Option<Vec<T>>> = candidates.iter().map(|_| Some(Vec::new())).collect();
     for round in 0..rounds {
-        tell(&format!("{what}: round {} of {rounds}", round + 1));
-        let mut order: Vec<_> = all.iter_mut().zip(&mut taken).collect();
-        // Nobody always has the same neighbour's heat and leftovers.
+        print_progress(&format!("{label}: round {} of {rounds}", round + 1));
+        let mut order: Vec<_> = candidates.iter_mut().zip(&mut samples).collect();
+        // Vary the order, so that no candidate always inherits the CPU temperature and cache state
+        // of the same predecessor.
         let first = round as usize % order.len().max(1);
         order.rotate_left(first);
         if round % 2 == 1 {
             order.reverse();
         }
-        for (one, taken) in order {
-            let Some(so_far) = taken else { continue };
-            match turn(one) {
-                Ok(value) => so_far.push(value),
+        for (candidate, samples) in order {
+            let Some(earlier_samples) = samples else {
+                continue;
+            };
+            match measure(candidate) {
+                Ok(value) => earlier_samples.push(value),
                 Err(error) => {
-                    warn(&format!("{what}: left out: {error:#}"));
-                    *taken = None;
+                    print_warning(&format!("{label}: candidate skipped: {error:#}"));
+                    *samples = None;
                 }
             }
         }
     }
-    tell("");
-    taken.into_iter().map(Option::unwrap_or_default).collect()
+    print_progress("");
+    samples.into_iter().map(Option::unwrap_or_default).collect()
 }
 
-/// What is under way; on a terminal the next one overwrites it.
-pub(crate) fn tell(text: &str) {
+/// Prints a progress message to stderr. On a terminal, the next message overwrites it.
+pub(crate) fn print_progress(text: &str) {
     let mut stderr = std::io::stderr();
-    // A terminal that is gone misses nothing.
+    // Ignore write errors: progress output does not matter once the terminal is closed.
     let _ = match (stderr.is_terminal(), text) {
         (true, _) => write!(stderr, "\r\x1b[K{text}"),
         (false, "") => Ok(()),
@@ -48,62 +51,63 @@ pub(crate) fn tell(text: &str) {
     };
 }
 
-pub(crate) fn warn(text: &str) {
-    tell("");
+pub(crate) fn print_warning(text: &str) {
+    print_progress("");
     eprintln!("{text}");
 }
 
-/// The value below which this share (0 to 1) of all lies, between two where it falls there;
-/// 0 of none.
-pub(crate) fn quantile(values: &[f64], share: f64) -> f64 {
+/// Returns the quantile of `values` at `fraction` (0 to 1), with linear interpolation. Returns 0 if
+/// `values` is empty.
+pub(crate) fn quantile(values: &[f64], fraction: f64) -> f64 {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
-    let place = sorted.len().saturating_sub(1) as f64 * share;
+    let rank = sorted.len().saturating_sub(1) as f64 * fraction;
     let value = |index: f64| sorted.get(index as usize).copied().unwrap_or_default();
-    let (low, high) = (value(place.floor()), value(place.ceil()));
-    low + (high - low) * place.fract()
+    let (low, high) = (value(rank.floor()), value(rank.ceil()));
+    low + (high - low) * rank.fract()
 }
 
 pub(crate) fn median(values: &[f64]) -> f64 {
     quantile(values, 0.5)
 }
 
-/// Half of how far the middle half of all lies apart.
-pub(crate) fn spread(values: &[f64]) -> f64 {
+/// Returns half the interquartile range of `values`.
+pub(crate) fn half_interquartile_range(values: &[f64]) -> f64 {
     (quantile(values, 0.75) - quantile(values, 0.25)) / 2.0
 }
 
-/// How many times another value something is: the median of all rounds, and an interval in which
-/// that lies by 95 %. Of fewer than six rounds it is all of them.
+/// The ratio of a measurement to a baseline: the median over all rounds and its 95 % confidence
+/// interval. With fewer than six rounds, the interval spans all samples.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Ratio {
-    pub(crate) middle: f64,
-    pub(crate) low: f64,
-    pub(crate) high: f64,
+    pub(crate) median: f64,
+    pub(crate) interval_low: f64,
+    pub(crate) interval_high: f64,
 }
 
-/// Compares what was measured in the same rounds.
-pub(crate) fn ratio(values: &[f64], to: &[f64]) -> Option<Ratio> {
-    let rounds = values.iter().zip(to);
-    let mut ratios: Vec<f64> = rounds.map(|(value, to)| value / to).collect();
+/// Divides each value by the baseline of the same round. Returns the median ratio with its
+/// confidence interval, or `None` if there are no rounds.
+pub(crate) fn paired_ratio(values: &[f64], baseline: &[f64]) -> Option<Ratio> {
+    let rounds = values.iter().zip(baseline);
+    let mut ratios: Vec<f64> = rounds.map(|(value, baseline)| value / baseline).collect();
     ratios.sort_by(f64::total_cmp);
-    // Each round lies below the true median with a chance of one half. `below` is the chance that
-    // no more than `skip` rounds do.
+    // Each ratio is below the true median with probability 1/2. `cumulative` is the binomial
+    // probability that at most `skip` ratios are below it.
     let count = ratios.len() as f64;
-    let (mut skip, mut chance) = (0, 0.5_f64.powf(count));
-    let mut below = chance;
+    let (mut skip, mut probability) = (0, 0.5_f64.powf(count));
+    let mut cumulative = probability;
     loop {
-        chance *= (count - skip as f64) / (skip as f64 + 1.0);
-        below += chance;
-        if below > 0.025 {
+        probability *= (count - skip as f64) / (skip as f64 + 1.0);
+        cumulative += probability;
+        if cumulative > 0.025 {
             break;
         }
         skip += 1;
     }
     Some(Ratio {
-        middle: median(&ratios),
-        low: *ratios.get(skip)?,
-        high: *ratios.iter().rev().nth(skip)?,
+        median: median(&ratios),
+        interval_low: *ratios.get(skip)?,
+        interval_high: *ratios.iter().rev().nth(skip)?,
     })
 }
 
@@ -113,44 +117,56 @@ mod tests {
     use super::*;
 
     #[test]
-    fn everybody_has_a_turn_in_each_round_until_one_fails() {
-        let mut all = [0, 0, 0];
-        let mut turns = 0;
-        let taken = run("test", 4, &mut all, |it| {
-            turns += 1;
-            *it += 1;
-            anyhow::ensure!(turns != 5, "broken");
-            Ok(*it)
+    fn each_candidate_runs_once_per_round_and_a_failing_one_loses_its_samples() {
+        let mut run_counts = [0, 0, 0];
+        let mut total_runs = 0;
+        let samples = measure_interleaved("test", 4, &mut run_counts, |run_count| {
+            total_runs += 1;
+            *run_count += 1;
+            anyhow::ensure!(total_runs != 5, "broken");
+            Ok(*run_count)
         });
-        let full = taken.iter().filter(|it| **it == [1, 2, 3, 4]).count();
+        let complete = samples
+            .iter()
+            .filter(|values| **values == [1, 2, 3, 4])
+            .count();
         assert_eq!(
-            (full, taken.iter().filter(|it| it.is_empty()).count()),
+            (
+                complete,
+                samples.iter().filter(|values| values.is_empty()).count()
+            ),
             (2, 1)
         );
     }
 
     #[test]
-    fn the_median_lies_in_the_middle_and_its_spread_around_it() {
+    fn median_and_interquartile_range_are_unaffected_by_an_outlier() {
         let values = [4.0, 1.0, 2.0, 3.0, 100.0];
-        assert_eq!((median(&values), spread(&values)), (3.0, 1.0));
+        assert_eq!(
+            (median(&values), half_interquartile_range(&values)),
+            (3.0, 1.0)
+        );
         assert_eq!((median(&[1.0, 2.0]), median(&[])), (1.5, 0.0));
         assert_eq!(quantile(&values, 1.0), 100.0);
     }
 
     #[test]
-    fn rounds_are_compared_one_by_one() {
-        // Everything took twice as long in the second one.
-        let two = ratio(&[100.0, 200.0], &[50.0, 100.0]).unwrap();
-        assert_eq!((two.low, two.middle, two.high), (2.0, 2.0, 2.0));
-        assert_eq!(ratio(&[], &[1.0]), None);
+    fn per_round_ratios_cancel_a_slowdown_that_affects_both_candidates() {
+        // Both candidates took twice as long in the second round.
+        let ratio = paired_ratio(&[100.0, 200.0], &[50.0, 100.0]).unwrap();
+        assert_eq!(
+            (ratio.interval_low, ratio.median, ratio.interval_high),
+            (2.0, 2.0, 2.0)
+        );
+        assert_eq!(paired_ratio(&[], &[1.0]), None);
     }
 
     #[test]
-    fn the_interval_leaves_out_what_chance_allows() {
+    fn confidence_interval_excludes_extreme_samples_only_with_enough_rounds() {
         let interval = |rounds: u32| {
             let values: Vec<f64> = (1..=rounds).map(f64::from).collect();
-            let ratio = ratio(&values, &vec![1.0; values.len()]).unwrap();
-            (ratio.low, ratio.high)
+            let ratio = paired_ratio(&values, &vec![1.0; values.len()]).unwrap();
+            (ratio.interval_low, ratio.interval_high)
         };
         assert_eq!(interval(5), (1.0, 5.0));
         assert_eq!(interval(8), (1.0, 8.0));

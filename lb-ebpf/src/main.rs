@@ -1,6 +1,8 @@
-//! Naru's kernel program: packet → parse → plan → emit → verdict.
+//! Naru's kernel program. Each packet is parsed, a plan is made for it, the plan is executed, and
+//! the verdict is counted.
 //!
-//! Every stage returns a typed outcome; only [`run`] turns it into the hook's action.
+//! Every stage returns a typed outcome. On the slow path, only [`run_slow_path`] turns that outcome
+//! into an XDP or TC action.
 #![no_std]
 #![no_main]
 #![feature(asm_experimental_arch, core_intrinsics)]
@@ -27,7 +29,7 @@ use lb_common::{Addr, Family, Hook, Verdict, verdict::Fate};
 
 use crate::{
     packet::{
-        frame::{Frame, Tag},
+        frame::{Frame, TcIndexFlag},
         headers::Headers,
         parse,
         tc::TcFrame,
@@ -37,219 +39,230 @@ use crate::{
     respond::{arp_ndp, probe},
     support::{
         counters,
-        scratch::{Counted, Work},
+        scratch::{Scratch, StatsDirection},
         trace,
     },
 };
 
-/// On every interface, for what comes in.
+/// XDP entry point for incoming packets on interfaces whose driver supports native XDP.
 #[xdp(frags)]
 fn naru_xdp(ctx: XdpContext) -> u32 {
-    xdp(ctx)
+    run_xdp(ctx)
 }
 
-/// On interfaces whose driver has no XDP. Without `frags`: to those programs the kernel
-/// gives a copy of the packet that has lost the length of its link header, which TC
-/// ingress then misses (seen with Linux 6.18).
+/// XDP entry point for interfaces whose driver has no native XDP. It is declared without `frags`,
+/// because generic XDP gives a `frags` program a copy of the packet that has lost its link header
+/// length, which TC ingress needs (seen with Linux 6.18).
 #[xdp]
 fn naru_xdp_generic(ctx: XdpContext) -> u32 {
-    xdp(ctx)
+    run_xdp(ctx)
 }
 
 #[inline(always)]
-fn xdp(ctx: XdpContext) -> u32 {
+fn run_xdp(ctx: XdpContext) -> u32 {
     let raw = ctx.as_ptr().cast();
-    if let Some(action) = stage::fast(raw) {
+    if let Some(action) = stage::try_fast_xdp(raw) {
         return action;
     }
     let frame = &mut XdpFrame::new(ctx);
-    if stage::unwrap(frame.context()).is_ok()
-        && let Some(action) = stage::fast(raw)
+    if stage::decap(frame.context()).is_ok()
+        && let Some(action) = stage::try_fast_xdp(raw)
     {
         return action;
     }
-    run(frame) as u32
+    run_slow_path(frame) as u32
 }
 
-/// On every interface, for what XDP could not emit itself.
+/// TC ingress entry point on Ethernet interfaces. Handles the packets that XDP could not rewrite or
+/// send.
 #[classifier]
 fn naru_tc_ingress(ctx: TcContext) -> i32 {
-    let frame = &mut TcFrame::<false>::again(ctx);
-    // A veth pair keeps the tags of the node that sent the packet.
-    frame.context().clear_tag(Tag::Inspected);
-    if let Some(action) = stage::come(frame.context()) {
+    let frame = &mut TcFrame::<false>::from_ethernet(ctx);
+    // Tags survive a veth pair, so the packet may still carry those of the sending node.
+    frame.context().clear_flag(TcIndexFlag::SkipHostTracking);
+    if let Some(action) = stage::try_fast_tc_ingress(frame.context()) {
         return action;
     }
-    frame.pull();
-    let _ = stage::unwrap(frame.context());
-    run(frame)
+    frame.pull_headers();
+    let _ = stage::decap(frame.context());
+    run_slow_path(frame)
 }
 
-/// The same on interfaces whose packets have no link header, for all that comes in: there is no XDP.
+/// TC ingress entry point on L3 interfaces (no link header, such as WireGuard or PPP). Handles all
+/// incoming packets, because XDP is not attached there.
 #[classifier]
 fn naru_tc_ingress_ip(ctx: TcContext) -> i32 {
-    let frame = TcFrame::<false>::again(TcContext::new(ctx.as_ptr().cast()));
-    frame.context().clear_tag(Tag::Inspected);
-    if fast_path::passes_bare(&ctx) {
+    let frame = TcFrame::<false>::from_ethernet(TcContext::new(ctx.as_ptr().cast()));
+    frame.context().clear_flag(TcIndexFlag::SkipHostTracking);
+    if fast_path::is_unrelated_l3_packet(&ctx) {
         return TcFrame::<false>::PASS;
     }
-    let frame = &mut TcFrame::<false>::bare(ctx);
-    let _ = stage::unwrap(frame.context());
-    run(frame)
+    let frame = &mut TcFrame::<false>::from_l3_device(ctx);
+    let _ = stage::decap(frame.context());
+    run_slow_path(frame)
 }
 
-/// And for what leaves by them.
+/// TC egress entry point on L3 interfaces (no link header).
 #[classifier]
 fn naru_tc_egress_ip(ctx: TcContext) -> i32 {
-    let frame = &mut TcFrame::<true>::again(ctx);
-    let action = match naru_tc_restore_ip(frame.context().raw.cast()) {
+    let frame = &mut TcFrame::<true>::from_ethernet(ctx);
+    let action = match naru_tc_l3_egress_slow_path(frame.context().raw.cast()) {
         TcFrame::<true>::PASS => stage::track_host_flow(frame.context()),
         action => action,
     };
-    frame.context().set_tag(Tag::Inspected);
+    frame.context().set_flag(TcIndexFlag::SkipHostTracking);
     action
 }
 
-/// The slow path of [`naru_tc_egress_ip`], in a stack frame of its own.
+/// Runs the slow path of [`naru_tc_egress_ip`] in a separate stack frame.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn naru_tc_restore_ip(raw: *mut __sk_buff) -> i32 {
-    run(&mut TcFrame::<true>::bare(TcContext::new(raw)))
+extern "C" fn naru_tc_l3_egress_slow_path(raw: *mut __sk_buff) -> i32 {
+    run_slow_path(&mut TcFrame::<true>::from_l3_device(TcContext::new(raw)))
 }
 
-/// On every interface, for the replies of local backends and the stack's own connections.
+/// TC egress entry point on Ethernet interfaces. Applies reverse NAT to replies from local
+/// backends, and tracks the host's own connections.
 #[classifier]
 fn naru_tc_egress(ctx: TcContext) -> i32 {
-    let frame = &mut TcFrame::<true>::again(ctx);
-    let action = match stage::reply(frame.context()) {
+    let frame = &mut TcFrame::<true>::from_ethernet(ctx);
+    let action = match stage::try_fast_tc_egress(frame.context()) {
         Some(action) => action,
-        None => match naru_tc_restore(frame.context().raw.cast()) {
+        None => match naru_tc_slow_path_egress(frame.context().raw.cast()) {
             TcFrame::<true>::PASS => match stage::track_host_flow(frame.context()) {
-                TcFrame::<true>::PASS => stage::go(frame.context()),
+                TcFrame::<true>::PASS => stage::reroute_by_source(frame.context()),
                 action => action,
             },
             action => action,
         },
     };
-    // A lower device sees the packet again, or a tunnel's outer packet.
-    frame.context().set_tag(Tag::Inspected);
+    // Tag the packet, because TC egress of a lower device will see it again, possibly encapsulated.
+    frame.context().set_flag(TcIndexFlag::SkipHostTracking);
     action
 }
 
-/// The long way of a reply. A function of its own, so that its stack and that of the short way do not
-/// add up.
+/// Runs the slow path of TC egress. It is a separate function so that its stack usage does not add
+/// to that of the fast path.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn naru_tc_restore(raw: *mut __sk_buff) -> i32 {
-    let frame = &mut TcFrame::<true>::again(TcContext::new(raw));
-    frame.pull();
-    run(frame)
+extern "C" fn naru_tc_slow_path_egress(raw: *mut __sk_buff) -> i32 {
+    let frame = &mut TcFrame::<true>::from_ethernet(TcContext::new(raw));
+    frame.pull_headers();
+    run_slow_path(frame)
 }
 
-/// On the host's end of a pod's cable, for what the pod sends.
+/// TC ingress entry point on the host side of a pod's veth pair. Lets the pod's replies bypass the
+/// host stack.
 #[classifier]
 fn naru_tc_from_pod(ctx: TcContext) -> i32 {
-    let frame = &mut TcFrame::<true>::again(ctx);
-    fast_path::leave(frame).unwrap_or(TcFrame::<true>::PASS)
+    let frame = &mut TcFrame::<true>::from_ethernet(ctx);
+    fast_path::redirect_from_pod(frame).unwrap_or(TcFrame::<true>::PASS)
 }
 
-/// The same for what it gets by the stack.
+/// TC egress entry point on the host side of a pod's veth pair. Learns from packets that the host
+/// stack delivers to the pod, so that later packets can bypass the stack.
 #[classifier]
 fn naru_tc_to_pod(ctx: TcContext) -> i32 {
-    let _ = fast_path::delivered(TcFrame::<true>::again(ctx).context());
+    let _ = fast_path::learn_path_to_pod(TcFrame::<true>::from_ethernet(ctx).context());
     TcFrame::<true>::PASS
 }
 
 #[inline(always)]
-fn run<F: Frame>(frame: &mut F) -> i32 {
+fn run_slow_path<F: Frame>(frame: &mut F) -> i32 {
     let len = frame.context().view.len() as u64;
-    match parsed(frame) {
+    match parse_headers(frame) {
         Ok(()) => {
-            // Never unset, whatever the path: the verifier takes the compiler at its word.
+            // Initialised on every path, because the verifier rejects code that might read it
+            // uninitialised.
             let mut action = F::DROP;
-            let verdict = match process(frame, &mut action) {
+            let verdict = match plan_and_emit(frame, &mut action) {
                 Ok(verdict) => verdict,
                 Err(verdict) => {
-                    action = stop::<F>(verdict);
+                    action = pass_or_drop_action::<F>(verdict);
                     verdict
                 }
             };
-            if let Ok(headers) = Headers::of(F::HOOK) {
-                log(frame, headers, verdict);
-                counters::verdict(F::HOOK, verdict, headers.frame_len());
+            if let Ok(headers) = Headers::for_hook(F::HOOK) {
+                log_packet(frame, headers, verdict);
+                counters::add_verdict(F::HOOK, verdict, headers.frame_len());
             }
             action
         }
         Err(mut verdict) => {
-            let mut action = stop::<F>(verdict);
+            let mut action = pass_or_drop_action::<F>(verdict);
             if F::HOOK == Hook::Xdp && verdict == Verdict::NotIp {
-                verdict = match arp_ndp::arp(frame) {
+                verdict = match arp_ndp::answer_arp_request(frame) {
                     Ok(()) => {
                         action = frame.send_back();
                         Verdict::ArpAnswered
                     }
                     Err(verdict) => {
-                        action = stop::<F>(verdict);
+                        action = pass_or_drop_action::<F>(verdict);
                         verdict
                     }
                 };
             }
             if F::HOOK == Hook::TcEgress && verdict == Verdict::NotIp {
-                action = probe::begin(frame).unwrap_or(action);
+                action = probe::inject_path_probe(frame).unwrap_or(action);
             }
-            counters::verdict(F::HOOK, verdict, len);
+            counters::add_verdict(F::HOOK, verdict, len);
             action
         }
     }
 }
 
-/// Reads the packet's headers. No closure, which would be a function of its own: kernel 6.1
-/// counts the stacks of all functions under way together, in steps of 32 bytes.
+/// Parses the packet's headers into per-CPU scratch memory.
+///
+/// This is not a closure, which would compile to a separate BPF function: Linux 6.1 adds up the
+/// stack frames of a call chain, each rounded up to 32 bytes.
 #[inline(always)]
-fn parsed<F: Frame>(frame: &F) -> Result<(), Verdict> {
+fn parse_headers<F: Frame>(frame: &F) -> Result<(), Verdict> {
     if F::HOOK == Hook::TcEgress {
-        parse::parse(frame.context(), Headers::of(F::HOOK)?)?;
+        parse::parse_frame(frame.context(), Headers::for_hook(F::HOOK)?)?;
     } else {
-        stage::parse(frame.context())?;
+        stage::parse_frame(frame.context())?;
     }
-    let (headers, work) = (Headers::of(F::HOOK)?, Work::of(F::HOOK)?);
-    work.count.what = Counted::Not as u32;
-    trace::begin(&headers.tuple);
+    let (headers, scratch) = (Headers::for_hook(F::HOOK)?, Scratch::for_hook(F::HOOK)?);
+    scratch.pending_stats.direction = StatsDirection::Uncounted as u32;
+    trace::start_trace(&headers.tuple);
     Ok(())
 }
 
-/// The action for a packet that is not sent.
+/// Returns the XDP or TC action (pass or drop) for a packet that the program does not send itself.
 #[inline(always)]
-fn stop<F: Frame>(verdict: Verdict) -> i32 {
+fn pass_or_drop_action<F: Frame>(verdict: Verdict) -> i32 {
     match verdict.fate() {
         Fate::Pass => F::PASS,
         Fate::Forward | Fate::Refuse | Fate::Drop => F::DROP,
     }
 }
 
-/// Plans and carries out; an error is the verdict on a packet that is not sent.
+/// Makes a plan for the packet and executes it. `Err` holds the verdict for a packet that is not
+/// sent.
 #[inline(always)]
-fn process<F: Frame>(frame: &mut F, action: &mut i32) -> Result<Verdict, Verdict> {
+fn plan_and_emit<F: Frame>(frame: &mut F, action: &mut i32) -> Result<Verdict, Verdict> {
     let plan = match F::HOOK {
-        Hook::Xdp | Hook::TcIngress => slow_path::plan(frame.context())?,
-        Hook::TcEgress => {
-            classify::egress(frame.context(), Headers::of(F::HOOK)?, Work::of(F::HOOK)?)?
-        }
+        Hook::Xdp | Hook::TcIngress => slow_path::plan_ingress(frame.context())?,
+        Hook::TcEgress => classify::classify_egress(
+            frame.context(),
+            Headers::for_hook(F::HOOK)?,
+            Scratch::for_hook(F::HOOK)?,
+        )?,
     };
-    emit::emit(frame, plan, action)
+    emit::execute_plan(frame, plan, action)
 }
 
-/// A line for every packet that concerns a service, at level debug. The level is a
-/// load-time constant: switched off, the verifier removes all of this.
+/// Logs one line at debug level for every packet that concerns a service. The log level is a
+/// load-time constant, so the verifier removes this code when logging is off.
 #[inline(always)]
-fn log<F: Frame>(frame: &F, headers: &Headers, verdict: Verdict) {
+fn log_packet<F: Frame>(frame: &F, headers: &Headers, verdict: Verdict) {
     if verdict == Verdict::NotOurs {
         return;
     }
     let tuple = &headers.tuple;
     match tuple.family() {
         Family::V4 => debug!(
-            frame.logger(),
+            frame.log_context(),
             "hook {}: {:i}:{} -> {:i}:{} protocol {}: verdict {}",
             F::HOOK as u32,
             u32::from_be(tuple.src.v4_word()),
@@ -260,18 +273,18 @@ fn log<F: Frame>(frame: &F, headers: &Headers, verdict: Verdict) {
             verdict as u8,
         ),
         Family::V6 => debug!(
-            frame.logger(),
+            frame.log_context(),
             "hook {}: [{:x} {:x} {:x} {:x}]:{} -> [{:x} {:x} {:x} {:x}]:{} protocol {}: verdict {}",
             F::HOOK as u32,
-            word(&tuple.src, 0),
-            word(&tuple.src, 1),
-            word(&tuple.src, 2),
-            word(&tuple.src, 3),
+            ipv6_word(&tuple.src, 0),
+            ipv6_word(&tuple.src, 1),
+            ipv6_word(&tuple.src, 2),
+            ipv6_word(&tuple.src, 3),
             tuple.src_port.get(),
-            word(&tuple.dst, 0),
-            word(&tuple.dst, 1),
-            word(&tuple.dst, 2),
-            word(&tuple.dst, 3),
+            ipv6_word(&tuple.dst, 0),
+            ipv6_word(&tuple.dst, 1),
+            ipv6_word(&tuple.dst, 2),
+            ipv6_word(&tuple.dst, 3),
             tuple.dst_port.get(),
             tuple.protocol,
             verdict as u8,
@@ -279,11 +292,11 @@ fn log<F: Frame>(frame: &F, headers: &Headers, verdict: Verdict) {
     }
 }
 
-/// A quarter of an IPv6 address as a number. In words, since an array of its bytes would
-/// not fit on the stack beside all else.
+/// Returns one 32-bit word of an IPv6 address in host byte order. Addresses are logged word by word
+/// because a byte array would not fit on the BPF stack.
 #[inline(always)]
-fn word(addr: &Addr, quarter: usize) -> u32 {
-    u32::from_be(addr.words()[quarter])
+fn ipv6_word(addr: &Addr, index: usize) -> u32 {
+    u32::from_be(addr.words()[index])
 }
 
 #[cfg(not(test))]
@@ -292,7 +305,7 @@ fn panic(_info: &core::panic::PanicInfo<'_>) -> ! {
     loop {}
 }
 
-/// Helpers that the program calls are for GPL-compatible programs only.
+/// The program's licence. It must be GPL-compatible because the program calls GPL-only BPF helpers.
 #[unsafe(link_section = "license")]
 #[unsafe(no_mangle)]
 static LICENSE: [u8; 13] = *b"Dual MIT/GPL\0";

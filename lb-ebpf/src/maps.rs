@@ -1,4 +1,4 @@
-//! All maps and load-time constants of the program. `lb-common` defines what they hold.
+//! The BPF maps and load-time constants of the program. `lb-common` defines their keys and values.
 
 use aya_ebpf::{
     Global,
@@ -6,157 +6,186 @@ use aya_ebpf::{
     macros::btf_map,
 };
 use lb_common::{
-    Addr, AddressUse, Affinity, Backend, Bucket, Claim, ClaimCount, Client, ClientHop, Device,
-    Direct, Ends, Entry, Frontend, Hop, HostFlow, Near, NearFrontend, NodePortUse, Offload, Peer,
-    Primary, ReplyBucket, Slot, SlotTable, Socket, Stats, Trace, Tuple, Verdict, VerdictCount,
+    Addr, AddressRoles, Affinity, ArpNdpCounters, Backend, CachedDevice, CachedFrontend,
+    CachedNextHop, Claim, ClientNextHop, Device, FlowBucket, FlowTuples, Frontend, FrontendValue,
+    HostFlow, NodePortState, OffloadEntry, PodIpConnection, ReplyBucket, ServiceClient, Slot,
+    SlotTable, SocketKey, SocketTranslation, StatelessRevNat, Stats, Trace, Tuple, Verdict,
+    VerdictCount,
     config::{
-        ADMISSIONS_BYTES, DEFAULT_BUCKETS, DEFAULT_CELLS, DEFAULT_SEED, MAX_ADDRESSES,
-        MAX_AFFINE_CLIENTS, MAX_BACKENDS, MAX_CLAIMS, MAX_DEVICES, MAX_DIRECT, MAX_FORMERS,
-        MAX_FRAGMENTED, MAX_FRONTENDS, MAX_HOST_FLOWS, MAX_INTERNAL, MAX_PEERS, MAX_PRIMARIES,
-        MAX_SERVICES, MAX_SLOTS, MAX_SOCKETS, MAX_SOURCES, MAX_TABLES, MAX_TURNS, MAX_VISITORS,
+        DEFAULT_BUCKETS, DEFAULT_FLOW_ENTRIES, DEFAULT_SEED, MAX_ADDRESSES, MAX_AFFINITY_CLIENTS,
+        MAX_BACKENDS, MAX_CLAIMS, MAX_DEVICES, MAX_FRAGMENTED, MAX_FRONTENDS, MAX_HOST_FLOWS,
+        MAX_PEERS, MAX_POD_IP_CONNECTIONS, MAX_PREVIOUS_OWNERS, MAX_REV_NAT_ENTRIES,
+        MAX_ROUND_ROBIN_COUNTERS, MAX_SERVICES, MAX_SLOTS, MAX_SOCKET_FRONTENDS, MAX_SOCKETS,
+        MAX_SOURCE_RANGES, MAX_TABLES, MAX_VIP_CLIENTS, OFFLOAD_REQUEST_RING_BYTES,
     },
     filter, flow, next_hop, offload, reply_filter,
 };
 
-/// `BPF_F_NO_PREALLOC`: memory for entries that exist only.
+/// `BPF_F_NO_PREALLOC`: allocate memory only for entries that exist.
 const NO_PREALLOC: usize = 1;
-/// `BPF_F_MMAPABLE`: the agent stores single words in place.
+/// `BPF_F_MMAPABLE`: lets the agent mmap the map and update single words in place.
 const MMAPABLE: usize = 1 << 10;
 
-/// `N` entries in one value, see [`crate::support::block`].
-pub type Block<T, const N: usize> = Array<[T; N], 1, MMAPABLE>;
-/// Buckets of cells, see [`crate::conntrack::table`].
-pub type Cells<B> = Array<B, DEFAULT_BUCKETS, MMAPABLE>;
+/// An array of `N` elements stored in a single map value, which makes indexing cheaper than a map
+/// lookup.
+pub type SingleValueArray<T, const N: usize> = Array<[T; N], 1, MMAPABLE>;
+/// A two-choice hash table for flows or replies, stored as a BPF array of buckets of type `B`.
+pub type BucketTable<B> = Array<B, DEFAULT_BUCKETS, MMAPABLE>;
 
+/// The roles of each IP address that Naru handles: VIP, host address, SNAT source or local backend.
 #[btf_map]
-pub static ADDRESSES: HashMap<Addr, AddressUse, MAX_ADDRESSES, NO_PREALLOC> = HashMap::new();
+pub static ADDRESSES: HashMap<Addr, AddressRoles, MAX_ADDRESSES, NO_PREALLOC> = HashMap::new();
+/// Maps a frontend (address, port and protocol) to its service index and flags.
 #[btf_map]
-pub static FRONTENDS: HashMap<Frontend, Entry, MAX_FRONTENDS, NO_PREALLOC> = HashMap::new();
-/// The same by a short key, see [`lb_common::near`].
-#[btf_map]
-pub static NEAR_FRONTENDS: Block<NearFrontend, { NearFrontend::LEN }> = Block::new();
+pub static FRONTENDS: HashMap<Frontend, FrontendValue, MAX_FRONTENDS, NO_PREALLOC> = HashMap::new();
+/// A direct-mapped cache of `FRONTENDS` that saves the fast path a hash map lookup.
+#[btf_map(name = "NEAR_FRONTENDS")]
+pub static FRONTEND_CACHE: SingleValueArray<CachedFrontend, { CachedFrontend::LEN }> =
+    SingleValueArray::new();
 /// The frontends that are node ports.
 #[btf_map]
-pub static NODE_PORTS: HashMap<Frontend, NodePortUse, MAX_FRONTENDS, NO_PREALLOC> = HashMap::new();
-/// What the node's own sockets may speak to, and the index of the service that it is to
-/// them: cluster IPs, and all that packets come by.
+pub static NODE_PORTS: HashMap<Frontend, NodePortState, MAX_FRONTENDS, NO_PREALLOC> =
+    HashMap::new();
+/// Maps a frontend to its service index for socket-level load balancing. Contains cluster IPs as
+/// well as all external frontends.
+#[btf_map(name = "INTERNAL")]
+pub static SOCKET_FRONTENDS: HashMap<Frontend, u32, MAX_SOCKET_FRONTENDS, NO_PREALLOC> =
+    HashMap::new();
+/// The location of each service's slot table within `SLOTS`.
 #[btf_map]
-pub static INTERNAL: HashMap<Frontend, u32, MAX_INTERNAL, NO_PREALLOC> = HashMap::new();
+pub static SERVICES: SingleValueArray<SlotTable, MAX_TABLES> = SingleValueArray::new();
+/// The slots of all services' slot tables. Each slot names a backend.
 #[btf_map]
-pub static SERVICES: Block<SlotTable, MAX_TABLES> = Block::new();
-#[btf_map]
-pub static SLOTS: Block<Slot, MAX_SLOTS> = Block::new();
-/// How many flows a round-robin table has begun: whose turn it is.
-#[btf_map]
-pub static TURNS: Array<u64, MAX_TURNS> = Array::new();
-/// Ticks for which a service's clients come back to their backend; see [`SlotTable`].
+pub static SLOTS: SingleValueArray<Slot, MAX_SLOTS> = SingleValueArray::new();
+/// The number of flows that each round-robin table has started, which determines its next slot.
+#[btf_map(name = "TURNS")]
+pub static RR_COUNTERS: Array<u64, MAX_ROUND_ROBIN_COUNTERS> = Array::new();
+/// The session affinity timeout of each service, in ticks of about one second.
 #[btf_map]
 pub static AFFINITY_TICKS: Array<u32, MAX_SERVICES> = Array::new();
+/// The backend of each client of a service with session affinity.
 #[btf_map]
-pub static AFFINITY: LruHashMap<Client, Affinity, MAX_AFFINE_CLIENTS> = LruHashMap::new();
-/// What sockets of this node call their backends: by what they would be told, and of
-/// UDP sockets that are not connected by what they said.
+pub static AFFINITY: LruHashMap<ServiceClient, Affinity, MAX_AFFINITY_CLIENTS> = LruHashMap::new();
+/// The original frontend of each translated socket, keyed by socket cookie and backend address.
+/// Unconnected UDP sockets have a second entry, keyed by the frontend address, that keeps them on
+/// one backend.
 #[btf_map]
-pub static SOCKETS: LruHashMap<Socket, Peer, MAX_SOCKETS> = LruHashMap::new();
-/// Who may use a guarded [`Entry`]; the value means nothing.
-#[btf_map]
-pub static SOURCES: LpmTrie<Client, u32, MAX_SOURCES> = LpmTrie::new();
-/// Nobody maps it; but of those that may be mapped each entry is a line of the cache.
+pub static SOCKETS: LruHashMap<SocketKey, SocketTranslation, MAX_SOCKETS> = LruHashMap::new();
+/// The allowed client networks of services that have source ranges. The value is unused.
+#[btf_map(name = "SOURCES")]
+pub static SOURCE_RANGES: LpmTrie<ServiceClient, u32, MAX_SOURCE_RANGES> = LpmTrie::new();
+/// All backends, by index. The map is mmapable only because that aligns each entry to a cache line.
 #[btf_map]
 pub static BACKENDS: Array<Backend, MAX_BACKENDS, MMAPABLE> = Array::new();
-/// Local backends by their own address, port and protocol.
-#[btf_map]
-pub static PRIMARIES: HashMap<Frontend, Primary, MAX_PRIMARIES, NO_PREALLOC> = HashMap::new();
-/// Connections to local backends that bypass all frontends, as the backend's packets are, see
-/// [`crate::conntrack::pod_ip`].
-#[btf_map]
-pub static DIRECT: LruHashMap<Tuple, Direct, MAX_DIRECT> = LruHashMap::new();
-/// Connections of the stack that use an address of Naru's, see [`crate::conntrack::host_flow`].
+/// Maps a local backend's address, port and protocol to the frontend that its replies get by
+/// reverse NAT when they have no flow entry.
+#[btf_map(name = "PRIMARIES")]
+pub static STATELESS_REV_NAT: HashMap<Frontend, StatelessRevNat, MAX_REV_NAT_ENTRIES, NO_PREALLOC> =
+    HashMap::new();
+/// TCP connections made directly to a local backend's pod IP, keyed by the reply tuple.
+#[btf_map(name = "DIRECT")]
+pub static POD_IP_FLOWS: LruHashMap<Tuple, PodIpConnection, MAX_POD_IP_CONNECTIONS> =
+    LruHashMap::new();
+/// The host's own connections on addresses that Naru also uses, keyed by the inbound tuple.
 #[btf_map]
 pub static HOST_FLOWS: LruHashMap<Tuple, HostFlow, MAX_HOST_FLOWS> = LruHashMap::new();
-/// The source port on the wire of each translated host flow, by the tuple that the stack sends.
+/// The on-wire source port of each translated host flow, keyed by the tuple that the host sends.
 #[btf_map]
 pub static HOST_PORTS: HashMap<Tuple, u16, MAX_HOST_FLOWS, NO_PREALLOC> = HashMap::new();
-/// Not 0 while `HOST_FLOWS` may hold connections to a virtual IP that the agent took from conntrack.
+/// Non-zero while `HOST_FLOWS` may hold connections to a VIP that the agent imported from
+/// conntrack.
 #[btf_map]
 pub static ADOPTIONS: Array<u64, 1, MMAPABLE> = Array::new();
 /// The number of TCP source ports that have been allocated for each backend.
 #[btf_map]
 pub static PORT_CURSORS: Array<u64, MAX_BACKENDS> = Array::new();
-/// Clients that have come by a frontend to a local backend, by a hash of their address, see
-/// [`crate::conntrack::vip_clients`].
-#[btf_map]
-pub static VISITORS: Block<u32, MAX_VISITORS> = Block::new();
-/// The interfaces that the programs are attached to, by index.
+/// A lossy set of the client IPs that have reached a local backend through a frontend, indexed by
+/// address hash.
+#[btf_map(name = "VISITORS")]
+pub static VIP_CLIENTS: SingleValueArray<u32, MAX_VIP_CLIENTS> = SingleValueArray::new();
+/// The interfaces that the programs are attached to, keyed by interface index.
 #[btf_map]
 pub static DEVICES: HashMap<u32, Device, MAX_DEVICES> = HashMap::new();
-/// Which addresses need not be looked up, see [`filter`].
+/// A Bloom filter per hook that lets packets with unrelated addresses skip all hash map lookups.
+#[btf_map(name = "FILTER")]
+pub static ADDRESS_FILTER: SingleValueArray<u64, { filter::LEN }> = SingleValueArray::new();
+/// A direct-mapped cache of `DEVICES`, indexed by the low byte of the interface index.
+#[btf_map(name = "NEAR")]
+pub static DEVICE_CACHE: SingleValueArray<CachedDevice, { CachedDevice::LEN }> =
+    SingleValueArray::new();
+/// This node's SNAT source addresses. A flow entry refers to one by an 8-bit index.
+#[btf_map(name = "NEAR_SOURCES")]
+pub static SNAT_ADDRS: SingleValueArray<Addr, { flow::SNAT_ADDR_CACHE_LEN }> =
+    SingleValueArray::new();
+/// Cached next hops towards remote backends, by backend index.
+#[btf_map(name = "HOPS")]
+pub static BACKEND_NEXT_HOPS: SingleValueArray<CachedNextHop, MAX_BACKENDS> =
+    SingleValueArray::new();
+/// Cached next hops towards clients, indexed by a hash of the reply's tuple without the client
+/// port.
+#[btf_map(name = "CLIENT_HOPS")]
+pub static CLIENT_NEXT_HOPS: SingleValueArray<ClientNextHop, { next_hop::CLIENT_CACHE_LEN }> =
+    SingleValueArray::new();
+/// A counter that the agent increments on network changes to invalidate all cached next hops.
 #[btf_map]
-pub static FILTER: Block<u64, { filter::LEN }> = Block::new();
-/// The interfaces in `DEVICES`, by a key of one byte.
+pub static NEXT_HOP_EPOCH: Array<u64, 1, MMAPABLE> = Array::new();
+/// Cached next hops of local backends' flows that may bypass the host stack, one entry per
+/// direction.
 #[btf_map]
-pub static NEAR: Block<Near, { Near::LEN }> = Block::new();
-/// Addresses of this node that `nat` flows come from, as their backends see them, see
-/// [`flow::source`]. (Not those of clients, as in `SOURCES`.)
+pub static OFFLOADS: SingleValueArray<OffloadEntry, { offload::LEN }> = SingleValueArray::new();
+/// The number of pod veth interfaces that have Naru's programs attached. While it is 0, no packet
+/// bypasses the host stack.
+#[btf_map(name = "PODS")]
+pub static POD_VETH_COUNT: Array<u64, 1, MMAPABLE> = Array::new();
+/// Requests to the agent to let a TCP flow bypass the host stack. Each holds the client-to-backend
+/// tuple.
 #[btf_map]
-pub static NEAR_SOURCES: Block<Addr, { flow::SOURCES }> = Block::new();
-/// How frames leave to backends elsewhere.
+pub static BYPASS_REQUESTS: RingBuf<Tuple, OFFLOAD_REQUEST_RING_BYTES> = RingBuf::new();
+/// 1 if a policy routing rule matches a frontend address as the source, so replies must be routed
+/// again after reverse NAT.
 #[btf_map]
-pub static HOPS: Block<Hop, MAX_BACKENDS> = Block::new();
-/// The same by clients.
+pub static POLICY_ROUTING: Array<u64, 1, MMAPABLE> = Array::new();
+/// The largest TCP MSS that fits the GUE tunnel, for IPv4 and IPv6 packed into one word. 0 disables
+/// MSS clamping.
 #[btf_map]
-pub static CLIENT_HOPS: Block<ClientHop, { next_hop::CLIENT_HOPS }> = Block::new();
-/// The agent's count of what might have changed in both.
+pub static TUNNEL_MSS: Array<u64, 1, MMAPABLE> = Array::new();
+/// One byte per reply tuple hash. It is non-zero if such a reply may have a flow entry or a pod-IP
+/// entry.
+#[btf_map(name = "EXCEPTIONS")]
+pub static REPLY_FILTER: Array<[u8; reply_filter::LEN], 1, MMAPABLE> = Array::new();
+/// The garbage collection epoch of the reply filter. The agent advances it before each sweep.
+#[btf_map(name = "ROUND")]
+pub static REPLY_FILTER_EPOCH: Array<u64, 1, MMAPABLE> = Array::new();
+/// The addresses for which the program answers ARP and NDP, per interface, with request and
+/// response counters.
 #[btf_map]
-pub static EPOCH: Array<u64, 1, MMAPABLE> = Array::new();
-/// How flows of local backends left the stack, see [`crate::forward::offload`].
-#[btf_map]
-pub static OFFLOADS: Block<Offload, { offload::LEN }> = Block::new();
-/// Interfaces of pods that have these programs: without any, no packet goes past the stack.
-#[btf_map]
-pub static PODS: Array<u64, 1, MMAPABLE> = Array::new();
-/// Those that the agent is to admit there, as their clients' packets are.
-#[btf_map]
-pub static ADMISSIONS: RingBuf<Tuple, ADMISSIONS_BYTES> = RingBuf::new();
-/// 1 where routing rules choose the way by an address that frontends have.
-#[btf_map]
-pub static BY_SOURCE: Array<u64, 1, MMAPABLE> = Array::new();
-/// The longest segments that clients are to send, see [`lb_common::tunnel::segments`]; 0: any.
-#[btf_map]
-pub static SEGMENTS: Array<u64, 1, MMAPABLE> = Array::new();
-/// Which replies may have records, see [`exceptions`].
-#[btf_map]
-pub static EXCEPTIONS: Array<[u8; reply_filter::LEN], 1, MMAPABLE> = Array::new();
-/// The agent's count of its looks at them.
-#[btf_map]
-pub static ROUND: Array<u64, 1, MMAPABLE> = Array::new();
-/// What is answered for, and where.
-#[btf_map]
-pub static CLAIMS: HashMap<Claim, ClaimCount, MAX_CLAIMS, NO_PREALLOC> = HashMap::new();
-/// Which node had a VIP before this one: VIP → that node's own address on the LAN.
-#[btf_map]
-pub static FORMERS: HashMap<Addr, Addr, MAX_FORMERS, NO_PREALLOC> = HashMap::new();
-/// Addresses of other nodes that run Naru → the address of this node that they know, see
-/// [`crate::forward::gue`].
+pub static CLAIMS: HashMap<Claim, ArpNdpCounters, MAX_CLAIMS, NO_PREALLOC> = HashMap::new();
+/// Maps a VIP to the LAN address of the node that owned it before this one.
+#[btf_map(name = "FORMERS")]
+pub static PREVIOUS_OWNERS: HashMap<Addr, Addr, MAX_PREVIOUS_OWNERS, NO_PREALLOC> = HashMap::new();
+/// The GUE tunnel peers. Maps another Naru node's address to the address by which that node knows
+/// this one.
 #[btf_map]
 pub static PEERS: HashMap<Addr, Addr, MAX_PEERS, NO_PREALLOC> = HashMap::new();
-/// Until when, in nanoseconds of the clock that also runs while the machine sleeps.
+/// The time at which the program stops answering ARP and NDP, in nanoseconds of `CLOCK_BOOTTIME`.
+/// The agent keeps renewing it.
+#[btf_map(name = "LEASE")]
+pub static ARP_DEADLINE: Array<u64, 1, MMAPABLE> = Array::new();
+/// The flow table, keyed by the tuple of the client's packets.
 #[btf_map]
-pub static LEASE: Array<u64, 1, MMAPABLE> = Array::new();
-/// Flows that are recorded, by their client's packets, see [`lb_common::cell`].
+pub static FLOWS: BucketTable<FlowBucket> = BucketTable::new();
+/// The original and translated tuples of each flow, at the same index as its entry in `FLOWS`.
+#[btf_map(name = "ENDS")]
+pub static FLOW_TUPLES: Array<FlowTuples, DEFAULT_FLOW_ENTRIES, MMAPABLE> = Array::new();
+/// The reverse-NAT entries of flows whose replies are tracked, keyed by the tuple of the backend's
+/// packets.
 #[btf_map]
-pub static FLOWS: Cells<Bucket> = Cells::new();
-/// Where they begin and end, by the place of a flow's cell.
-#[btf_map]
-pub static ENDS: Array<Ends, DEFAULT_CELLS, MMAPABLE> = Array::new();
-/// By their backend's packets, as far as these are looked up.
-#[btf_map]
-pub static REPLIES: Cells<ReplyBucket> = Cells::new();
-/// Under which tuples stand where they do in both: a random number, drawn with the maps.
-#[btf_map]
-pub static SECRET: Array<u64, 1, MMAPABLE> = Array::new();
-/// Ports of fragmented packets by [`crate::packet::headers::Headers::fragment_key`]: source in
-/// bits 0–15, destination in 16–31, the last tick that counts in 32–63.
+pub static REPLIES: BucketTable<ReplyBucket> = BucketTable::new();
+/// The random hash key of `FLOWS` and `REPLIES`, generated when the maps are created.
+#[btf_map(name = "SECRET")]
+pub static HASH_SECRET: Array<u64, 1, MMAPABLE> = Array::new();
+/// The ports of fragmented packets, keyed by addresses, protocol and IP identification. Bits 0–15
+/// hold the source port, bits 16–31 the destination port, and bits 32–63 the expiry tick.
 #[btf_map]
 pub static FRAGMENTS: LruHashMap<Tuple, u64, MAX_FRAGMENTED> = LruHashMap::new();
 #[btf_map]
@@ -165,44 +194,47 @@ pub static VERDICTS: PerCpuArray<VerdictCount, { Verdict::COUNTERS }> = PerCpuAr
 pub static SERVICE_STATS: PerCpuArray<Stats, MAX_SERVICES> = PerCpuArray::new();
 #[btf_map]
 pub static BACKEND_STATS: PerCpuArray<Stats, MAX_BACKENDS> = PerCpuArray::new();
-/// The tick that this CPU last read off the flows' clock (bits 0–31), and the lower half of the
-/// jiffy in which it did.
+/// The per-CPU cache of the flow clock: the tick in bits 0–31, and the low half of the jiffy in
+/// which it was read in bits 32–63.
 #[btf_map]
 pub static CLOCK: PerCpuArray<u64, 1> = PerCpuArray::new();
-/// Answers of each [`crate::support::counters::Answer`] sent in the tick that the upper half names, on this CPU.
+/// The per-CPU rate limiter for each kind of error response: the tick in bits 32–63, and the number
+/// of responses in that tick in bits 0–31.
 #[btf_map]
-pub static REFUSALS: PerCpuArray<u64, 2> = PerCpuArray::new();
+pub static RATE_LIMITS: PerCpuArray<u64, 2> = PerCpuArray::new();
+/// The result of the last dry run, which `naru explain` reads.
 #[btf_map]
 pub static TRACE: Array<Trace, 1> = Array::new();
 
-/// See [`lb_common::config::DRY_RUN`].
+/// 1 in the dry-run copy of the program, which updates no counters and creates no flow entries.
 #[unsafe(no_mangle)]
 pub static DRY_RUN: Global<u8> = Global::new(0);
-/// See [`lb_common::config::FAST`].
+/// 1 if the fast path is enabled. It is off in dry runs and when every packet is logged.
 #[unsafe(no_mangle)]
 pub static FAST: Global<u8> = Global::new(0);
-/// See [`lb_common::config::OFFLOAD`].
+/// 1 if flows of local pods may bypass the host stack.
 #[unsafe(no_mangle)]
 pub static OFFLOAD: Global<u8> = Global::new(0);
-/// See [`lb_common::config::LEAVE_GONE`].
+/// 1 if established TCP flows keep using a backend after it has been removed.
 #[unsafe(no_mangle)]
 pub static LEAVE_GONE: Global<u8> = Global::new(0);
-/// See [`lb_common::config::WEAK_ORDER`].
+/// 1 if the CPU may reorder memory reads, as arm64 does and x86 does not.
 #[unsafe(no_mangle)]
 pub static WEAK_ORDER: Global<u8> = Global::new(1);
-/// See [`lb_common::config::SEED`].
+/// The seed of the flow hash that selects Maglev slots. It must be the same on all nodes.
 #[unsafe(no_mangle)]
 pub static SEED: Global<u64> = Global::new(DEFAULT_SEED);
-/// See [`lb_common::config::NODE`].
+/// The cookie of the host's network namespace. Only sockets in that namespace reach node ports
+/// through the loopback address.
 #[unsafe(no_mangle)]
 pub static NODE: Global<u64> = Global::new(0);
 
-/// See [`lb_common::config::BUCKETS`].
+/// The number of buckets in `FLOWS`.
 #[unsafe(no_mangle)]
 pub static BUCKETS: Global<u32> = Global::new(DEFAULT_BUCKETS as u32);
 
-/// Whether this is the twin that `naru explain` runs.
+/// Returns whether this is the dry-run copy of the program, which `naru explain` runs.
 #[inline(always)]
-pub fn dry_run() -> bool {
+pub fn is_dry_run() -> bool {
     DRY_RUN.load() != 0
 }

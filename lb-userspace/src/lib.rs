@@ -1,7 +1,7 @@
-//! The agent of Naru: sources → desired → compile → map image → apply → kernel.
+//! Naru's userspace: the agent, the controller and the command line.
 //!
-//! Data flows in one direction; ARCHITECTURE.md draws it. Only [`lb_node::datapath`] speaks
-//! to BPF and may use `unsafe`.
+//! Data flows in one direction, as drawn in ARCHITECTURE.md: sources → desired state → compile →
+//! map image → apply → kernel. Only [`datapath`] accesses BPF and may use `unsafe`.
 #![deny(unsafe_code)]
 
 pub mod agent;

@@ -1,16 +1,17 @@
-//! Priority for the threads whose silence others take for the node's death.
+//! Raises the scheduling priority of the heartbeat threads, whose delay would make peers declare
+//! this node dead.
 
 use rustix::{
     process::{getpriority_process, setpriority_process},
     thread::gettid,
 };
 
-/// Puts the calling thread before others. Without CAP_SYS_NICE it keeps the priority of the process,
-/// which the systemd unit raises.
-pub(crate) fn raise() {
+/// Lowers the calling thread's nice value to at most -15. Without CAP_SYS_NICE, the thread keeps
+/// the process's priority, which the systemd unit already raises.
+pub(crate) fn raise_thread_priority() {
     let thread = Some(gettid());
-    let raise = |nice: i32| setpriority_process(thread, nice.min(-15));
-    if let Err(error) = getpriority_process(thread).and_then(raise) {
-        tracing::debug!(%error, "the thread keeps its priority");
+    let set_nice = |nice: i32| setpriority_process(thread, nice.min(-15));
+    if let Err(error) = getpriority_process(thread).and_then(set_nice) {
+        tracing::debug!(%error, "cannot raise the thread's priority");
     }
 }

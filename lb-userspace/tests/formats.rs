@@ -5,11 +5,11 @@
 
 use clap::{Command, CommandFactory};
 use lb_common::{Hook, Verdict};
-use lb_model::Learned;
+use lb_model::DynamicAddresses;
 use naru::{
     cli::Cli,
-    control::{Reply, Request, server::Call},
-    observe::metrics::{self, AgentPage, ControllerPage},
+    control::{Reply, Request, server::PendingRequest},
+    observe::metrics::{self, AgentMetrics, ControllerMetrics},
 };
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
@@ -89,12 +89,12 @@ fn golden_replies_survive_a_round_trip() {
 
 #[test]
 fn golden_node_annotation_survives_a_round_trip() {
-    assert_round_trip::<Learned>("learned.json");
+    assert_round_trip::<DynamicAddresses>("learned.json");
 }
 
 #[tokio::test]
 async fn agent_metrics_match_the_golden_file() {
-    let (sender, mut calls) = mpsc::channel::<Call>(1);
+    let (sender, mut calls) = mpsc::channel::<PendingRequest>(1);
     tokio::spawn(async move {
         while let Some((request, reply_sender)) = calls.recv().await {
             let kind = serde_json::to_value(request).unwrap();
@@ -102,21 +102,21 @@ async fn agent_metrics_match_the_golden_file() {
             reply_sender.send(reply.unwrap()).unwrap();
         }
     });
-    let page = AgentPage::ask(sender, true, metrics::durations()).await;
-    let text = metrics::write(page.unwrap()).unwrap();
+    let page = AgentMetrics::collect(sender, true, metrics::new_reconcile_histogram()).await;
+    let text = metrics::encode_metrics(page.unwrap()).unwrap();
     assert_golden_text("metrics-agent", &select_stable_lines(&text));
 }
 
 #[test]
 fn controller_metrics_match_the_golden_file() {
     let pools = find_reply("pools")["pools"]["pools"].take();
-    let page = ControllerPage {
-        leads: true,
-        config: Some(true),
+    let page = ControllerMetrics {
+        is_leader: true,
+        config_is_current: Some(true),
         pools: serde_json::from_value(pools).unwrap(),
-        without_address: 2,
+        services_without_address: 2,
     };
-    let text = metrics::write(page).unwrap();
+    let text = metrics::encode_metrics(page).unwrap();
     assert_golden_text("metrics-controller", &select_stable_lines(&text));
 }
 

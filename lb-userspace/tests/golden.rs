@@ -1,7 +1,9 @@
-//! Directories of Kubernetes YAML → what the maps would hold, or why they are refused.
+//! Golden tests from directories of Kubernetes YAML to a dump of the BPF maps, or to the validation
+//! errors.
 //!
-//! Every directory below `tests/golden` is a case; `tests/golden/snapshots` holds what
-//! is expected, checked by `cargo insta review`. The node is nuc01 of the lab.
+//! Each directory below `tests/golden` is a test case. `tests/golden/snapshots` holds the expected
+//! output, which is updated with `cargo insta review`. The cases are compiled for the lab's node
+//! nuc01.
 #![forbid(unsafe_code)]
 
 use std::{
@@ -13,72 +15,76 @@ use std::{
 };
 
 use lb_common::config::DEFAULT_SNAT_PORTS;
-use lb_model::{DeviceFacts, Snat, Surroundings};
-use lb_node::compile::{compile, image::InUse, render::Dump};
+use lb_model::{DeviceFacts, NodeFacts, Snat};
+use lb_node::compile::{compile, image::LiveMapState, render::Dump};
 use lb_source::Source;
-use naru::ipam::{self, Authority, Ledger};
+use naru::ipam::{self, Allocator, Ledger};
 
-fn nuc01() -> Surroundings {
+fn nuc01_facts() -> NodeFacts {
     let uplink = DeviceFacts {
         name: "eth0".into(),
         mac: [0x02, 0, 0, 0, 0, 0x65],
-        snat_v4: Some(own("192.168.56.10")),
-        snat_v6: Some(own("fd00:56::10")),
+        snat_v4: Some(shared_snat("192.168.56.10")),
+        snat_v6: Some(shared_snat("fd00:56::10")),
         xdp_redirect: true,
-        tunnel: false,
+        is_tunnel: false,
     };
-    Surroundings {
-        node: "nuc01".into(),
+    NodeFacts {
+        node_name: "nuc01".into(),
         host_addresses: [
-            addr("192.168.56.10"),
-            addr("10.244.1.1"),
-            addr("fd00:56::10"),
+            parse_ip("192.168.56.10"),
+            parse_ip("10.244.1.1"),
+            parse_ip("fd00:56::10"),
         ]
         .into(),
         node_port_addresses: ["10.244.1.1", "192.168.56.10", "fd00:56::10"]
-            .map(addr)
+            .map(parse_ip)
             .into(),
-        loopback: [addr("127.0.0.1"), addr("::1")].into(),
+        node_port_loopback_addresses: [parse_ip("127.0.0.1"), parse_ip("::1")].into(),
         devices: BTreeMap::from([(2, uplink)]),
-        sockets: true,
-        ..Surroundings::default()
+        socket_lb_enabled: true,
+        ..NodeFacts::default()
     }
 }
 
-fn own(text: &str) -> Snat {
-    Snat::shared(addr(text), DEFAULT_SNAT_PORTS)
+fn shared_snat(text: &str) -> Snat {
+    Snat::shared(parse_ip(text), DEFAULT_SNAT_PORTS)
 }
 
-fn addr(text: &str) -> IpAddr {
+fn parse_ip(text: &str) -> IpAddr {
     text.parse().expect("an address")
 }
 
-fn show(dir: &Path) -> String {
+fn compile_and_dump(dir: &Path) -> String {
     let mut text = String::new();
     match Source::Manifests(dir.to_owned()).load() {
         Ok(loaded) => {
-            for note in &loaded.notes {
-                writeln!(text, "note: {note}").expect("strings take all");
+            for note in &loaded.warnings {
+                writeln!(text, "note: {note}").expect("writing to a String cannot fail");
             }
-            let assigned = ipam::assign(&loaded.desired, &Ledger::default(), Authority::This);
-            for (name, why) in &assigned.refused {
-                writeln!(text, "without an address: {name}: {why}").expect("strings take all");
+            let assigned = ipam::assign(&loaded.desired, &Ledger::default(), Allocator::Standalone);
+            for (name, reason) in &assigned.errors {
+                writeln!(text, "without an address: {name}: {reason}")
+                    .expect("writing to a String cannot fail");
             }
-            for displaced in &assigned.displaced {
-                writeln!(text, "displaced: {displaced}").expect("strings take all");
+            for displaced in &assigned.displaced_frontends {
+                writeln!(text, "displaced: {displaced}").expect("writing to a String cannot fail");
             }
-            match compile(&assigned.desired, &nuc01(), &InUse::default()) {
-                Ok(image) => write!(text, "{}", Dump(&image)).expect("strings take all"),
-                Err(error) => writeln!(text, "does not fit: {error}").expect("strings take all"),
+            match compile(&assigned.desired, &nuc01_facts(), &LiveMapState::default()) {
+                Ok(image) => {
+                    write!(text, "{}", Dump(&image)).expect("writing to a String cannot fail")
+                }
+                Err(error) => writeln!(text, "does not fit: {error}")
+                    .expect("writing to a String cannot fail"),
             }
         }
-        Err(rejected) => writeln!(text, "{rejected}").expect("strings take all"),
+        Err(rejected) => writeln!(text, "{rejected}").expect("writing to a String cannot fail"),
     }
     text
 }
 
 #[test]
-fn every_directory_of_manifests_gives_what_is_expected() {
+fn each_manifest_directory_compiles_to_its_snapshot() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
     let mut cases: Vec<PathBuf> = fs::read_dir(&root)
         .expect("cases")
@@ -98,7 +104,7 @@ fn every_directory_of_manifests_gives_what_is_expected() {
                 .expect("a name")
                 .to_string_lossy()
                 .into_owned();
-            insta::assert_snapshot!(name, show(&case));
+            insta::assert_snapshot!(name, compile_and_dump(&case));
         }
     });
 }

@@ -1,41 +1,48 @@
-//! BIRD as the client's own router.
+//! Runs the BIRD routing daemon on the lab's client machine, which then acts as its own router.
 
 use std::path::Path;
 
 use naru_lab::{Lab, Process};
 
-/// It runs until this is dropped.
+/// A running BIRD daemon. Dropping this value stops the daemon.
 pub struct Bird<'a> {
     lab: &'a Lab,
     _process: Process,
 }
 
 impl<'a> Bird<'a> {
-    /// Starts it by a configuration.
+    /// Starts BIRD on the client machine with the given configuration text.
     pub fn start(lab: &'a Lab, config: &str) -> Self {
-        let file = |name: &str| lab.dir().join(name);
-        let (text, socket, log) = (file("bird.conf"), file("bird.ctl"), file("bird.log"));
-        std::fs::write(&text, config).unwrap();
+        let lab_file = |name: &str| lab.dir().join(name);
+        let (config_file, socket, log) = (
+            lab_file("bird.conf"),
+            lab_file("bird.ctl"),
+            lab_file("bird.log"),
+        );
+        std::fs::write(&config_file, config).unwrap();
         let args = [
             Path::new("-f"),
             Path::new("-c"),
-            &text,
+            &config_file,
             Path::new("-s"),
             &socket,
         ];
-        let process = lab.node("client").start("bird", &args, &log).unwrap();
+        let process = lab
+            .netns("client")
+            .spawn_process("bird", &args, &log)
+            .unwrap();
         Self {
             lab,
             _process: process,
         }
     }
 
-    /// What `birdc` prints to these words.
-    pub fn says(&self, words: &str) -> String {
+    /// Runs a `birdc` command and returns its output, or an empty string if the command fails.
+    pub fn run_birdc(&self, command: &str) -> String {
         let socket = self.lab.dir().join("bird.ctl").display().to_string();
-        let words = ["-s", &socket].into_iter().chain(words.split(' '));
-        let words: Vec<&str> = words.collect();
-        let client = self.lab.node("client");
-        client.run("birdc", &words).unwrap_or_default()
+        let args = ["-s", &socket].into_iter().chain(command.split(' '));
+        let args: Vec<&str> = args.collect();
+        let client = self.lab.netns("client");
+        client.run("birdc", &args).unwrap_or_default()
     }
 }

@@ -1,24 +1,25 @@
-//! dnsmasq on the client's machine, as the router of a home network.
+//! Runs dnsmasq on the lab's client machine to play the router of a home network.
 
 use std::{fs, net::Ipv4Addr};
 
 use naru_lab::{Lab, Process};
 
-/// It advertises every /64 of its interface and gives leases, until this is dropped.
+/// A running dnsmasq that serves DHCP leases and sends router advertisements for every /64 on its
+/// interface. Dropping this value stops the daemon.
 pub struct Dnsmasq<'a> {
     lab: &'a Lab,
     process: Process,
 }
 
 impl<'a> Dnsmasq<'a> {
-    /// Starts it with a range, `FIRST,LAST`. Leases are to be extended after 3 s.
+    /// Starts dnsmasq with the DHCP range `FIRST,LAST`. The renewal time (T1) of its leases is 3 s.
     pub fn start(lab: &'a Lab, range: &str) -> Self {
         for node in &lab.topology().nodes {
-            let listens = [
+            let ra_sysctls = [
                 ("ipv6/conf/eth0/accept_ra", "2"),
                 ("ipv6/conf/eth0/accept_dad", "0"),
             ];
-            lab.node(&node.name).sysctl(&listens).unwrap();
+            lab.netns(&node.name).set_sysctls(&ra_sysctls).unwrap();
         }
         let args = format!(
             "--no-daemon --conf-file=/dev/null --port=0 --interface=eth0 --no-ping --dhcp-authoritative \
@@ -28,33 +29,39 @@ impl<'a> Dnsmasq<'a> {
         let leases = format!("--dhcp-leasefile={}", lab.dir().join("leases").display());
         let args: Vec<&str> = args.split_whitespace().chain([&*leases]).collect();
         let log = lab.dir().join("dnsmasq.log");
-        let process = lab.node("client").start("dnsmasq", &args, &log).unwrap();
+        let process = lab
+            .netns("client")
+            .spawn_process("dnsmasq", &args, &log)
+            .unwrap();
         Self { lab, process }
     }
 
-    /// The address that is leased to a host of this name.
-    pub fn lease(&self, host: &str) -> Option<Ipv4Addr> {
+    /// Returns the address that is leased to the given host name.
+    pub fn leased_address(&self, host: &str) -> Option<Ipv4Addr> {
         let leases = fs::read_to_string(self.lab.dir().join("leases")).ok()?;
-        let line = leases.lines().find(|it| it.split(' ').nth(3) == Some(host));
+        let line = leases
+            .lines()
+            .find(|line| line.split(' ').nth(3) == Some(host));
         line?.split(' ').nth(2)?.parse().ok()
     }
 
-    /// How often it has logged a message such as `DHCPACK` for an address.
-    pub fn count(&self, message: &str, address: Ipv4Addr) -> usize {
+    /// Returns how many times dnsmasq has logged a DHCP message type, such as `DHCPACK`, for an
+    /// address.
+    pub fn count_logged_messages(&self, message: &str, address: Ipv4Addr) -> usize {
         self.process
-            .log()
+            .read_log()
             .matches(&format!("{message}(eth0) {address} "))
             .count()
     }
 
-    /// Goes over to the prefix 2001:db8:NUMBER::/64, and deprecates the one before.
-    pub fn renumber(&self, number: u8) {
+    /// Switches the network to the prefix 2001:db8:NUMBER::/64 and deprecates the previous prefix.
+    pub fn switch_ipv6_prefix(&self, number: u8) {
         let address = |number| format!("address replace 2001:db8:{number}::1/64 dev eth0 nodad");
-        let router = self.lab.node("client");
-        router.ip(&address(number)).unwrap();
+        let router = self.lab.netns("client");
+        router.run_ip_batch(&address(number)).unwrap();
         if number > 1 {
             router
-                .ip(&(address(number - 1) + " preferred_lft 0"))
+                .run_ip_batch(&(address(number - 1) + " preferred_lft 0"))
                 .unwrap();
         }
     }

@@ -1,5 +1,5 @@
-//! Network namespaces for tests that need root. Whatever fails here panics: there is
-//! no test without it.
+//! Network namespace helpers for tests that need root. Every helper panics on failure, because the
+//! test cannot continue without it.
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)]
 
 #[cfg(feature = "lab")]
@@ -23,25 +23,27 @@ use nix::sched::{CloneFlags, setns};
 #[cfg(feature = "lab")]
 pub use self::{bird::Bird, dnsmasq::Dnsmasq};
 
-/// The agent's program: what `NARU_BIN` names, or else the one beside the test program.
-pub fn naru() -> PathBuf {
+/// Returns the path of the `naru` binary: `NARU_BIN` if it is set, otherwise the binary in the same
+/// build directory as the test executable.
+pub fn naru_binary() -> PathBuf {
     std::env::var_os("NARU_BIN").map_or_else(
         || {
-            let running = std::env::current_exe().unwrap();
-            running.ancestors().nth(2).unwrap().join("naru")
+            let test_executable = std::env::current_exe().unwrap();
+            test_executable.ancestors().nth(2).unwrap().join("naru")
         },
         PathBuf::from,
     )
 }
 
-/// Whether all cases are asked for, by `cargo xtask test --all`, and not those alone that a change is
-/// likely to break.
-pub fn all() -> bool {
+/// Returns whether `cargo xtask test --all` requested every test case, instead of only the cases
+/// that a change is likely to break.
+pub fn runs_all_cases() -> bool {
     std::env::var_os("NARU_TEST_ALL").is_some()
 }
 
-/// The class room's pool as it was written for MetalLB up to 0.12.
-pub const CONFIG_MAP: &str = "\
+/// The classroom's address pool as a ConfigMap, the configuration format of MetalLB up to version
+/// 0.12.
+pub const METALLB_CONFIG_MAP: &str = "\
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -56,35 +58,35 @@ data:
       - 192.168.56.11-192.168.56.13
 ";
 
-/// A network namespace that is removed when this is dropped, with all in it.
+/// A network namespace. Dropping this value deletes the namespace and its interfaces.
 pub struct Netns {
     name: String,
 }
 
 impl Netns {
-    /// Makes one with a name that nothing else has. Its loopback device is up.
+    /// Creates a namespace with a unique name and brings its loopback device up.
     pub fn new(role: &str) -> Self {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let name = format!("naru-test-{}-{number}-{role}", std::process::id());
-        run("ip", &["netns", "add", &name]);
+        run_or_panic("ip", &["netns", "add", &name]);
         let namespace = Self { name };
         namespace.ip("link set lo up");
         namespace
     }
 
-    /// Its name for `ip netns`.
+    /// Returns the name under which `ip netns` lists the namespace.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// `ip` with these arguments, parted by spaces, in this namespace.
+    /// Runs `ip` in this namespace with the given whitespace-separated arguments.
     pub fn ip(&self, arguments: &str) {
         let arguments: Vec<&str> = arguments.split_whitespace().collect();
-        run("ip", &[&["-n", &self.name], &arguments[..]].concat());
+        run_or_panic("ip", &[&["-n", &self.name], &arguments[..]].concat());
     }
 
-    /// Runs a command in this namespace, and hands back how it ended.
+    /// Runs a command in this namespace and returns its exit status and output.
     pub async fn exec(&self, command: &str) -> Output {
         tokio::process::Command::new("ip")
             .args(["netns", "exec", &self.name])
@@ -94,29 +96,29 @@ impl Netns {
             .expect("cannot run ip; install iproute2")
     }
 
-    /// Runs a future on a thread of its own in this namespace, so that all sockets
-    /// it makes are there.
-    pub fn block_on<F, T>(&self, make: impl FnOnce() -> F + Send) -> T
+    /// Runs a future to completion on a dedicated thread inside this namespace, so that every
+    /// socket it opens belongs to the namespace.
+    pub fn block_on<F, T>(&self, make_future: impl FnOnce() -> F + Send) -> T
     where
         F: Future<Output = T>,
         T: Send,
     {
         thread::scope(|scope| {
-            let inside = scope.spawn(|| {
+            let worker = scope.spawn(|| {
                 self.enter();
                 tokio::runtime::Builder::new_current_thread()
                     .enable_all()
                     .build()
                     .expect("no tokio runtime")
-                    .block_on(make())
+                    .block_on(make_future())
             });
-            inside
+            worker
                 .join()
                 .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         })
     }
 
-    /// Moves the calling thread there, for good.
+    /// Moves the calling thread into this namespace permanently.
     pub fn enter(&self) {
         let path = format!("/run/netns/{}", self.name);
         let namespace = File::open(&path).unwrap_or_else(|error| panic!("{path}: {error}"));
@@ -132,23 +134,23 @@ impl Drop for Netns {
     }
 }
 
-/// Connects two namespaces by a virtual cable.
-pub fn cable(left: &Netns, left_end: &str, right: &Netns, right_end: &str) {
+/// Connects two namespaces with a veth pair and brings both ends up.
+pub fn connect_with_veth(left: &Netns, left_interface: &str, right: &Netns, right_interface: &str) {
     left.ip(&format!(
-        "link add {left_end} type veth peer name {right_end} netns {}",
+        "link add {left_interface} type veth peer name {right_interface} netns {}",
         right.name
     ));
-    left.ip(&format!("link set {left_end} up"));
-    right.ip(&format!("link set {right_end} up"));
+    left.ip(&format!("link set {left_interface} up"));
+    right.ip(&format!("link set {right_interface} up"));
 }
 
-/// `ip` with these arguments, parted by spaces, in the namespace that the thread is in.
+/// Runs `ip` in the calling thread's namespace with the given whitespace-separated arguments.
 pub fn ip(arguments: &str) {
     let arguments: Vec<&str> = arguments.split_whitespace().collect();
-    run("ip", &arguments);
+    run_or_panic("ip", &arguments);
 }
 
-fn run(program: &str, arguments: &[&str]) {
+fn run_or_panic(program: &str, arguments: &[&str]) {
     let output = Command::new(program)
         .args(arguments)
         .output()

@@ -1,4 +1,5 @@
-//! Test programs without libtest's harness, which tell as it does how long a test took.
+//! Support for test programs that do not use libtest's harness. Reports test durations in libtest's
+//! format.
 
 use std::{
     mem,
@@ -9,14 +10,14 @@ use std::{
 
 use libtest_mimic::{Arguments, Failed, Trial};
 
-/// Tests that take less are not told of.
-const SHORT: Duration = Duration::from_millis(500);
+/// Durations below this threshold are not reported.
+const MIN_REPORTED_DURATION: Duration = Duration::from_millis(500);
 
-/// Names of tests, and what each took.
-static TIMES: Mutex<Vec<(String, Duration)>> = Mutex::new(Vec::new());
+/// The name and duration of each finished test that is slow enough to report.
+static TEST_DURATIONS: Mutex<Vec<(String, Duration)>> = Mutex::new(Vec::new());
 
-/// A test by its name.
-pub fn trial(
+/// Creates a named test that records how long it runs.
+pub fn timed_trial(
     name: impl Into<String>,
     test: impl FnOnce() -> Result<(), Failed> + Send + 'static,
 ) -> Trial {
@@ -24,21 +25,27 @@ pub fn trial(
     Trial::test(name.clone(), move || {
         let started = Instant::now();
         let outcome = test();
-        let took = started.elapsed();
-        if took >= SHORT {
-            let mut times = TIMES.lock().unwrap_or_else(PoisonError::into_inner);
-            times.push((name, took));
+        let elapsed = started.elapsed();
+        if elapsed >= MIN_REPORTED_DURATION {
+            let mut durations = TEST_DURATIONS
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner);
+            durations.push((name, elapsed));
         }
         outcome
     })
 }
 
-/// Runs tests.
-pub fn run(arguments: &Arguments, trials: Vec<Trial>) -> ExitCode {
+/// Runs the tests, prints the durations of the slow ones and returns the exit code.
+pub fn run_trials(arguments: &Arguments, trials: Vec<Trial>) -> ExitCode {
     let conclusion = libtest_mimic::run(arguments, trials);
-    let times = mem::take(&mut *TIMES.lock().unwrap_or_else(PoisonError::into_inner));
-    for (name, took) in times {
-        println!("test {name} ... took <{:.3}s>", took.as_secs_f64());
+    let durations = mem::take(
+        &mut *TEST_DURATIONS
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner),
+    );
+    for (name, elapsed) in durations {
+        println!("test {name} ... took <{:.3}s>", elapsed.as_secs_f64());
     }
     conclusion.exit_code()
 }

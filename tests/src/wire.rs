@@ -1,4 +1,4 @@
-//! Raw frames in a namespace: what a station there hears and says.
+//! Captures and sends raw Ethernet frames inside a network namespace.
 
 use std::{
     io::Read,
@@ -22,80 +22,82 @@ use crate::Netns;
 const ETH_P_ARP: u16 = 0x0806;
 const ETH_P_IPV6: u16 = 0x86dd;
 
-/// Frames with the time of their arrival.
-pub type Heard = Vec<(Instant, Vec<u8>)>;
+/// Captured frames, each with its arrival time.
+pub type CapturedFrames = Vec<(Instant, Vec<u8>)>;
 
-/// Records the frames of one kind that arrive in a namespace, and sends others.
+/// A packet socket that captures the incoming frames of one EtherType in a namespace and can send
+/// frames.
 struct Tap {
     socket: Arc<Socket>,
     interface: LinkAddr,
-    heard: Arc<Mutex<Heard>>,
+    captured: Arc<Mutex<CapturedFrames>>,
     stop: Arc<AtomicBool>,
     reader: Option<JoinHandle<()>>,
 }
 
-/// Records the ARP frames that arrive in a namespace, and sends others.
+/// Captures the ARP frames that arrive in a namespace and can send frames.
 pub struct ArpTap(Tap);
 
-/// The same for IPv6, of which neighbour discovery is looked at.
+/// Captures the IPv6 frames that arrive in a namespace, to inspect neighbour discovery, and can
+/// send frames.
 pub struct NdpTap(Tap);
 
 impl ArpTap {
-    /// Listens in that namespace; sends by that interface.
+    /// Starts capturing ARP frames in `namespace`. Frames are sent on `interface`.
     pub fn open(namespace: &Netns, interface: &str) -> Self {
         Self(Tap::open(namespace, interface, ETH_P_ARP))
     }
 
-    /// The Ethernet address of the interface that it sends by.
+    /// Returns the MAC address of the sending interface.
     pub fn mac(&self) -> [u8; 6] {
         self.0.mac()
     }
 
-    /// What was heard since the last call.
-    pub fn take(&self) -> Heard {
-        std::mem::take(&mut self.0.heard.lock().unwrap())
+    /// Returns the frames captured since the previous call.
+    pub fn take_frames(&self) -> CapturedFrames {
+        std::mem::take(&mut self.0.captured.lock().unwrap())
     }
 
-    /// Sends a whole frame.
-    pub fn send(&self, frame: &[u8]) {
-        self.0.send(frame);
+    /// Sends a complete Ethernet frame.
+    pub fn send_frame(&self, frame: &[u8]) {
+        self.0.send_frame(frame);
     }
 }
 
 impl NdpTap {
-    /// Listens in that namespace; sends by that interface.
+    /// Starts capturing IPv6 frames in `namespace`. Frames are sent on `interface`.
     pub fn open(namespace: &Netns, interface: &str) -> Self {
         Self(Tap::open(namespace, interface, ETH_P_IPV6))
     }
 
-    /// The Ethernet address of the interface that it sends by.
+    /// Returns the MAC address of the sending interface.
     pub fn mac(&self) -> [u8; 6] {
         self.0.mac()
     }
 
-    /// The advertisements for an address that were heard so far.
-    pub fn advertisements_of(&self, vip: std::net::Ipv6Addr) -> Vec<Vec<u8>> {
-        let heard = self.0.heard.lock().unwrap();
-        let frames = heard.iter().map(|(_, frame)| frame);
-        let of_vip = |frame: &&Vec<u8>| {
+    /// Returns all captured neighbour advertisements whose target address is `vip`.
+    pub fn neighbour_advertisements_for(&self, vip: std::net::Ipv6Addr) -> Vec<Vec<u8>> {
+        let captured = self.0.captured.lock().unwrap();
+        let frames = captured.iter().map(|(_, frame)| frame);
+        let advertises_vip = |frame: &&Vec<u8>| {
             frame.len() >= 78
                 && frame[20] == 58
                 && frame[54] == 136
                 && frame[62..78] == vip.octets()
         };
-        frames.filter(of_vip).cloned().collect()
+        frames.filter(advertises_vip).cloned().collect()
     }
 
-    /// Sends a whole frame.
-    pub fn send(&self, frame: &[u8]) {
-        self.0.send(frame);
+    /// Sends a complete Ethernet frame.
+    pub fn send_frame(&self, frame: &[u8]) {
+        self.0.send_frame(frame);
     }
 }
 
 impl Tap {
     fn open(namespace: &Netns, interface: &str, ether_type: u16) -> Self {
         let (socket, interface) = thread::scope(|scope| {
-            let inside = scope.spawn(|| {
+            let worker = scope.spawn(|| {
                 namespace.enter();
                 let protocol = Protocol::from(i32::from(ether_type.to_be()));
                 let socket = Socket::new(Domain::PACKET, Type::RAW, Some(protocol)).unwrap();
@@ -108,18 +110,18 @@ impl Tap {
                     .expect("no such interface");
                 (Arc::new(socket), address)
             });
-            inside.join().unwrap()
+            worker.join().unwrap()
         });
-        let heard = Arc::new(Mutex::new(Heard::new()));
+        let captured = Arc::new(Mutex::new(CapturedFrames::new()));
         let stop = Arc::new(AtomicBool::new(false));
         let reader = thread::spawn({
-            let (socket, heard, stop) = (socket.clone(), heard.clone(), stop.clone());
+            let (socket, captured, stop) = (socket.clone(), captured.clone(), stop.clone());
             move || {
                 let mut buffer = [0; 2048];
                 while !stop.load(Ordering::Relaxed) {
                     if let Ok(length) = (&*socket).read(&mut buffer) {
                         let frame = (Instant::now(), buffer[..length].to_vec());
-                        heard.lock().unwrap().push(frame);
+                        captured.lock().unwrap().push(frame);
                     }
                 }
             }
@@ -127,7 +129,7 @@ impl Tap {
         Self {
             socket,
             interface,
-            heard,
+            captured,
             stop,
             reader: Some(reader),
         }
@@ -137,7 +139,7 @@ impl Tap {
         self.interface.addr().unwrap()
     }
 
-    fn send(&self, frame: &[u8]) {
+    fn send_frame(&self, frame: &[u8]) {
         let sent = sendto(
             self.socket.as_raw_fd(),
             frame,
@@ -157,35 +159,35 @@ impl Drop for Tap {
     }
 }
 
-/// An ARP frame for IPv4 over Ethernet (RFC 826), by its fields.
+/// The fields of an ARP frame for IPv4 over Ethernet (RFC 826).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ArpFrame {
-    /// Ethernet destination.
-    pub to: [u8; 6],
-    /// Ethernet source.
-    pub from: [u8; 6],
-    /// 1 is a request, 2 a reply.
+    /// The destination MAC address in the Ethernet header.
+    pub dst_mac: [u8; 6],
+    /// The source MAC address in the Ethernet header.
+    pub src_mac: [u8; 6],
+    /// The ARP opcode: 1 for a request, 2 for a reply.
     pub operation: u8,
     /// Sender's hardware address.
-    pub sender: [u8; 6],
+    pub sender_mac: [u8; 6],
     /// Sender's protocol address.
     pub sender_ip: [u8; 4],
     /// Target's hardware address.
-    pub target: [u8; 6],
+    pub target_mac: [u8; 6],
     /// Target's protocol address.
     pub target_ip: [u8; 4],
 }
 
 impl ArpFrame {
-    /// As it is on the wire, without padding.
-    pub fn bytes(&self) -> Vec<u8> {
+    /// Serialises the frame to its wire format, without Ethernet padding.
+    pub fn to_bytes(&self) -> Vec<u8> {
         [
-            &self.to[..],
-            &self.from,
+            &self.dst_mac[..],
+            &self.src_mac,
             &[0x08, 0x06, 0, 1, 0x08, 0, 6, 4, 0, self.operation],
-            &self.sender,
+            &self.sender_mac,
             &self.sender_ip,
-            &self.target,
+            &self.target_mac,
             &self.target_ip,
         ]
         .concat()

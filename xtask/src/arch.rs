@@ -1,4 +1,4 @@
-//! The processors that Naru is built for.
+//! The CPU architectures that Naru is built for, and how to cross-compile for each.
 
 use std::{path::PathBuf, process::Command};
 
@@ -6,7 +6,7 @@ use anyhow::Result;
 
 use crate::host;
 
-/// An architecture, as Debian and container images name it.
+/// A CPU architecture, under the name that Debian and container images use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub(crate) enum Arch {
     Amd64,
@@ -14,10 +14,11 @@ pub(crate) enum Arch {
 }
 
 impl Arch {
-    /// That of this machine, and the one that takes a cross compiler.
-    pub(crate) const HOST: Self = Self::BOTH[cfg!(target_arch = "aarch64") as usize];
-    pub(crate) const OTHER: Self = Self::BOTH[1 - Self::HOST as usize];
-    const BOTH: [Self; 2] = [Self::Amd64, Self::Arm64];
+    /// The architecture of this machine.
+    pub(crate) const HOST: Self = Self::ALL[cfg!(target_arch = "aarch64") as usize];
+    /// The other supported architecture, which needs a cross compiler.
+    pub(crate) const CROSS: Self = Self::ALL[1 - Self::HOST as usize];
+    const ALL: [Self; 2] = [Self::Amd64, Self::Arm64];
 
     pub(crate) const fn name(self) -> &'static str {
         match self {
@@ -26,16 +27,17 @@ impl Arch {
         }
     }
 
-    /// Rust's target that links everything into a binary.
-    pub(crate) const fn target(self) -> &'static str {
+    /// Returns the Rust target triple for statically linked (musl) binaries.
+    pub(crate) const fn musl_target(self) -> &'static str {
         match self {
             Self::Amd64 => "x86_64-unknown-linux-musl",
             Self::Arm64 => "aarch64-unknown-linux-musl",
         }
     }
 
-    /// The cross compiler for C, and its packages.
-    pub(crate) const fn compiler(self) -> (&'static str, &'static str) {
+    /// Returns the name of the C cross compiler, and the comma-separated Debian packages that
+    /// provide it.
+    pub(crate) const fn c_cross_compiler(self) -> (&'static str, &'static str) {
         match self {
             Self::Amd64 => (
                 "x86_64-linux-gnu-gcc",
@@ -48,21 +50,27 @@ impl Arch {
         }
     }
 
-    /// A cargo that builds static programs for it.
-    pub(crate) fn cargo(self, verb: &str) -> Command {
-        let (mut cargo, target) = (host::cargo(verb), self.target());
+    /// Returns a cargo command that builds static binaries for this architecture.
+    pub(crate) fn cargo_command(self, subcommand: &str) -> Command {
+        let (mut cargo, target) = (host::cargo_command(subcommand), self.musl_target());
         cargo.args(["--target", target]);
         if self != Self::HOST {
-            // Rust brings musl and a linker. The C of ring needs a compiler, and no library.
+            // Rust ships musl and a linker. The C code in `ring` needs a cross compiler, but no C
+            // library.
             cargo.arg(format!("--config=target.{target}.linker='rust-lld'"));
-            cargo.env("TARGET_CC", self.compiler().0);
+            cargo.env("TARGET_CC", self.c_cross_compiler().0);
         }
         cargo
     }
 
-    /// Builds the optimised, static `naru`, and gives its path.
-    pub(crate) fn naru(self) -> Result<PathBuf> {
-        host::status(self.cargo("build").args(["--release", "-p", "naru"]))?;
-        Ok(host::target().join(self.target()).join("release/naru"))
+    /// Builds a static release binary of `naru` for this architecture, and returns its path.
+    pub(crate) fn build_static_naru(self) -> Result<PathBuf> {
+        host::run_command(
+            self.cargo_command("build")
+                .args(["--release", "-p", "naru"]),
+        )?;
+        Ok(host::target_dir()
+            .join(self.musl_target())
+            .join("release/naru"))
     }
 }

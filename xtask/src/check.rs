@@ -1,18 +1,21 @@
-//! `cargo xtask check`: the fast inner loop.
+//! `cargo xtask check`: the quick checks to run before a commit.
 
 use std::process::ExitCode;
 
 use anyhow::Result;
 
 use crate::{
-    setup::{self, Need},
-    test::{self, Line, Tier, lint},
+    setup::{self, Task},
+    test::{self, Tier, TierResult, lint},
 };
 
-/// Format and clippy, then the unit tests, with the same account as `test` gives.
+/// Runs rustfmt, clippy and the unit tests, and prints the same summary as `cargo xtask test`.
 pub(crate) fn run() -> Result<ExitCode> {
-    setup::demand(&[Need::Build, Need::Style])?;
-    let style = Line::of("style", None, || lint::style().into());
-    let unit = || test::executed("unit", Tier::Unit.run(false, &[]));
-    Ok(test::account(&[style, Line::of("unit", None, unit)]))
+    setup::require(&[Task::Build, Task::Style])?;
+    let style = TierResult::measure("style", None, || lint::run_style_checks().into());
+    let run_unit_tests = || test::fail_if_no_test_ran("unit", Tier::Unit.run_tests(false, &[]));
+    Ok(test::print_summary(&[
+        style,
+        TierResult::measure("unit", None, run_unit_tests),
+    ]))
 }

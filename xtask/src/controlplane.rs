@@ -1,5 +1,5 @@
-//! The programs of clusters in the lab: built out of `tests/controlplane` and kept beside the
-//! downloads, or else what `KUBEBUILDER_ASSETS` names.
+//! Provides the Kubernetes binaries for lab clusters. They are built from `tests/controlplane` into
+//! the download cache. If the build fails, the directory in `KUBEBUILDER_ASSETS` is used.
 
 use std::{
     env,
@@ -15,11 +15,11 @@ use lb_common::hash::bytes_hash;
 
 use crate::{
     files, host,
-    setup::{ASSETS, go},
+    setup::{ASSETS_ENV_VAR, go},
 };
 
-/// What there has to be of it, each a program of this name.
-const PROGRAMS: [&str; 13] = [
+/// The binaries that a control plane directory must contain.
+const REQUIRED_BINARIES: [&str; 13] = [
     "agnhost",
     "coredns",
     "etcd",
@@ -34,65 +34,72 @@ const PROGRAMS: [&str; 13] = [
     "metrics-server",
     "network-policies",
 ];
-/// The one that is a program of its own, and where it is.
-const ALONE: (&str, &str) = ("agnhost", "k8s.io/kubernetes/test/images/agnhost");
-/// What the network tests need: the program that runs them, and one that sends packets outside of TCP's
-/// window.
-const GINKGO: &str = "github.com/onsi/ginkgo/v2/ginkgo";
-const PROBE: (&str, &str) = (
+/// The name and Go package of `agnhost`. It is built separately; all other required binaries are
+/// symlinks to one multi-call binary.
+const AGNHOST: (&str, &str) = ("agnhost", "k8s.io/kubernetes/test/images/agnhost");
+/// The Go package of `ginkgo`, which runs Kubernetes' network e2e tests.
+const GINKGO_PACKAGE: &str = "github.com/onsi/ginkgo/v2/ginkgo";
+/// The name and Go package of the e2e test server that sends segments outside the TCP window.
+const OUT_OF_WINDOW_SERVER: (&str, &str) = (
     "regression-issue-74839",
     "k8s.io/kubernetes/test/images/regression-issue-74839",
 );
-/// The module with the CRDs of the Gateway API, and the oldest release that is tested.
+/// The Go module that contains the Gateway API CRDs, and the oldest release that is tested.
 const GATEWAY_API: (&str, &str) = ("sigs.k8s.io/gateway-api", "v1.2.1");
-/// The server in the pods of its conformance suite.
-const ECHO: &str = "sigs.k8s.io/gateway-api/conformance/echo-basic";
-/// MetalLB's module. `speaker` and `controller` are packages in it.
-const METALLB: &str = "go.universe.tf/metallb";
-/// So many packages of Go are in it, and after so many the build says how far it is.
-const PACKAGES: usize = 3400;
-const STEP: usize = 200;
-/// The module that its version is that of.
-const KUBERNETES: &str = "k8s.io/kubernetes ";
+/// The Go package of the echo server that the Gateway API conformance suite runs in its pods.
+const ECHO_SERVER_PACKAGE: &str = "sigs.k8s.io/gateway-api/conformance/echo-basic";
+/// MetalLB's Go module, which contains the packages `speaker` and `controller`.
+const METALLB_MODULE: &str = "go.universe.tf/metallb";
+/// An upper bound on the number of Go packages in a build, shown in progress messages.
+const MAX_GO_PACKAGES: usize = 3400;
+/// The number of compiled Go packages between two progress messages.
+const PROGRESS_INTERVAL: usize = 200;
+/// The prefix of the line in `go.mod` that gives the Kubernetes version.
+const KUBERNETES_MODULE: &str = "k8s.io/kubernetes ";
 
-/// The directory with its programs. They are built where their sources are others than the last
-/// time: it takes minutes.
-pub(crate) fn programs() -> Result<PathBuf> {
-    let sources = host::root().join("tests/controlplane");
-    let dir = host::cache()?.join("controlplane").join(digest(&sources)?);
-    if lacking(&dir).is_empty() {
+/// Returns the directory with the control plane binaries. Builds them first, which takes minutes,
+/// if the cache has none for the current sources.
+pub(crate) fn ensure_binaries() -> Result<PathBuf> {
+    let sources = host::workspace_root().join("tests/controlplane");
+    let dir = host::cache_dir()?
+        .join("controlplane")
+        .join(hash_sources(&sources)?);
+    if missing_binaries(&dir).is_empty() {
         return Ok(dir);
     }
     let _lock = lock_builds()?;
-    if lacking(&dir).is_empty() {
+    if missing_binaries(&dir).is_empty() {
         return Ok(dir);
     }
-    match build(&sources, &dir) {
+    match build_binaries(&sources, &dir) {
         Ok(()) => Ok(dir),
-        Err(error) => instead(&error, env::var_os(ASSETS).map(PathBuf::from)),
+        Err(error) => fall_back_to_assets(&error, env::var_os(ASSETS_ENV_VAR).map(PathBuf::from)),
     }
 }
 
-/// Waits for other checkouts, which share the cache: a second build at once would only halve the
-/// speed of the first. The lock is held until the file is dropped.
+/// Takes the build lock in the cache that all checkouts share, and waits if it is held: a second
+/// build at the same time would only slow down the first. Dropping the returned file releases the
+/// lock.
 fn lock_builds() -> Result<File> {
-    let path = host::cache()?.join("controlplane.lock");
-    let failed = || format!("cannot lock {}", path.display());
-    let file = File::create(&path).with_context(failed)?;
+    let path = host::cache_dir()?.join("controlplane.lock");
+    let error_context = || format!("cannot lock {}", path.display());
+    let file = File::create(&path).with_context(error_context)?;
     if file.try_lock().is_err() {
         println!("waiting for another build of the control plane");
-        file.lock().with_context(failed)?;
+        file.lock().with_context(error_context)?;
     }
     Ok(file)
 }
 
-fn build(sources: &Path, dir: &Path) -> Result<()> {
-    let version = version(sources)?;
-    let go = go::find().context("there is no Go")?;
-    println!("building a control plane out of Kubernetes {version}: ten minutes of one core, once");
+fn build_binaries(sources: &Path, dir: &Path) -> Result<()> {
+    let version = kubernetes_version(sources)?;
+    let go = go::find_binary().context("Go is not installed")?;
+    println!(
+        "building a control plane from Kubernetes {version}; this happens once and takes ten minutes on one core"
+    );
     let flags = format!("-s -w -X k8s.io/component-base/version.gitVersion={version}");
     let program = dir.join("controlplane");
-    for (program, package) in [(&program, "."), (&dir.join(ALONE.0), ALONE.1)] {
+    for (program, package) in [(&program, "."), (&dir.join(AGNHOST.0), AGNHOST.1)] {
         let mut build = Command::new(&go);
         build
             .current_dir(sources)
@@ -101,98 +108,106 @@ fn build(sources: &Path, dir: &Path) -> Result<()> {
             .arg(package)
             .env("CGO_ENABLED", "0")
             .env("GOTOOLCHAIN", "local");
-        watch(&mut build)?;
+        run_go_build(&mut build)?;
     }
-    for name in lacking(dir) {
+    for name in missing_binaries(dir) {
         let link = dir.join(name);
         symlink(&program, &link).with_context(|| format!("cannot write {}", link.display()))?;
     }
     Ok(())
 }
 
-/// Kubernetes' network tests, and their version. They are kept beside the other programs, with what runs
-/// them and an image that they need, and take minutes to build, too.
-pub(crate) fn conformance() -> Result<(PathBuf, String)> {
-    let sources = host::root().join("tests/controlplane");
-    let version = version(&sources)?;
-    let dir = programs()?;
-    let name = digest(&sources.join("conformance"))?;
-    // ginkgo runs what has this ending.
-    let tests = dir.join(format!("conformance-{name}.test"));
+/// Returns the test binary of Kubernetes' network e2e tests, and the Kubernetes version. If they
+/// are not cached, builds that binary, `ginkgo` and one test server into the control plane
+/// directory, which takes minutes.
+pub(crate) fn ensure_conformance_tests() -> Result<(PathBuf, String)> {
+    let sources = host::workspace_root().join("tests/controlplane");
+    let version = kubernetes_version(&sources)?;
+    let dir = ensure_binaries()?;
+    let digest = hash_sources(&sources.join("conformance"))?;
+    // ginkgo recognises a precompiled suite by the suffix `.test`.
+    let tests = dir.join(format!("conformance-{digest}.test"));
     let build: &[&str] = &["build"];
     let programs = [
         (&tests, &["test", "-vet=off", "-c"][..], "./conformance"),
-        (&dir.join("ginkgo"), build, GINKGO),
-        (&dir.join(PROBE.0), build, PROBE.1),
+        (&dir.join("ginkgo"), build, GINKGO_PACKAGE),
+        (
+            &dir.join(OUT_OF_WINDOW_SERVER.0),
+            build,
+            OUT_OF_WINDOW_SERVER.1,
+        ),
     ];
-    build_missing(&sources, &programs)?;
+    build_missing_binaries(&sources, &programs)?;
     Ok((tests, version))
 }
 
-/// The conformance suite of the Gateway API, the directory with its CRDs, and one with older CRDs.
-pub(crate) fn gateway() -> Result<[PathBuf; 3]> {
-    let sources = host::root().join("tests/controlplane");
-    let dir = programs()?;
+/// Builds the Gateway API conformance suite if it is not cached. Returns the suite's binary, the
+/// directory of the current CRDs, and the directory of the oldest tested CRDs.
+pub(crate) fn ensure_gateway_suite() -> Result<[PathBuf; 3]> {
+    let sources = host::workspace_root().join("tests/controlplane");
+    let dir = ensure_binaries()?;
     let suite = dir.join(format!(
         "gateway-{}.test",
-        digest(&sources.join("gateway"))?
+        hash_sources(&sources.join("gateway"))?
     ));
     let programs = [
         (&suite, &["test", "-vet=off", "-c"][..], "./gateway"),
-        (&dir.join("echo-basic"), &["build"], ECHO),
+        (&dir.join("echo-basic"), &["build"], ECHO_SERVER_PACKAGE),
     ];
-    build_missing(&sources, &programs)?;
+    build_missing_binaries(&sources, &programs)?;
     let (name, oldest) = GATEWAY_API;
-    let crds = module(&sources, name)?.join("config/crd/standard");
-    // Outside of the sources, so that go.sum stays as it is.
-    let old = module(&dir, &format!("{name}@{oldest}"))?;
-    Ok([suite, crds, old.join("config/crd/experimental")])
+    let crds = download_go_module(&sources, name)?.join("config/crd/standard");
+    // Downloads from outside the source directory, so that go.sum is not modified.
+    let oldest_module = download_go_module(&dir, &format!("{name}@{oldest}"))?;
+    Ok([suite, crds, oldest_module.join("config/crd/experimental")])
 }
 
-/// Builds MetalLB, and returns a directory with its programs `speaker` and `controller` and with its
-/// release manifest `metallb-native.yaml`.
-pub(crate) fn metallb() -> Result<PathBuf> {
-    let sources = host::root().join("tests/controlplane");
-    let dir = programs()?.join("metallb");
+/// Builds MetalLB if it is not cached. Returns a directory with the binaries `speaker` and
+/// `controller` and the release manifest `metallb-native.yaml`.
+pub(crate) fn ensure_metallb() -> Result<PathBuf> {
+    let sources = host::workspace_root().join("tests/controlplane");
+    let dir = ensure_binaries()?.join("metallb");
     for name in ["speaker", "controller"] {
-        let package = format!("{METALLB}/{name}");
-        build_missing(&sources, &[(&dir.join(name), &["build"], &package)])?;
+        let package = format!("{METALLB_MODULE}/{name}");
+        build_missing_binaries(&sources, &[(&dir.join(name), &["build"], &package)])?;
     }
     let manifest = dir.join("metallb-native.yaml");
     if !manifest.is_file() {
-        let released = module(&sources, METALLB)?.join("config/manifests/metallb-native.yaml");
+        let released = download_go_module(&sources, METALLB_MODULE)?
+            .join("config/manifests/metallb-native.yaml");
         files::copy(&released, &manifest)?;
     }
     Ok(dir)
 }
 
 /// Downloads a Go module, and returns its directory.
-fn module(from: &Path, name: &str) -> Result<PathBuf> {
-    let go = go::find().context("there is no Go")?;
-    host::status(
+fn download_go_module(working_dir: &Path, name: &str) -> Result<PathBuf> {
+    let go = go::find_binary().context("Go is not installed")?;
+    host::run_command(
         Command::new(&go)
-            .current_dir(from)
+            .current_dir(working_dir)
             .args(["mod", "download", name]),
     )?;
     let list = [
         "-C",
-        &from.to_string_lossy(),
+        &working_dir.to_string_lossy(),
         "list",
         "-m",
         "-f",
         "{{.Dir}}",
         name,
     ];
-    let dir = host::output(&go.to_string_lossy(), &list);
+    let dir = host::capture_stdout(&go.to_string_lossy(), &list);
     Ok(dir
         .with_context(|| format!("`go list -m {name}` failed"))?
         .trim()
         .into())
 }
 
-/// Builds each program that does not exist, by a command of Go and a package.
-fn build_missing(sources: &Path, programs: &[(&PathBuf, &[&str], &str)]) -> Result<()> {
-    for &(program, verb, package) in programs {
+/// Builds each binary that does not exist yet. An entry of `programs` holds the output path, the
+/// `go` subcommand with its flags, and the package.
+fn build_missing_binaries(sources: &Path, programs: &[(&PathBuf, &[&str], &str)]) -> Result<()> {
+    for &(program, go_args, package) in programs {
         if program.is_file() {
             continue;
         }
@@ -200,86 +215,97 @@ fn build_missing(sources: &Path, programs: &[(&PathBuf, &[&str], &str)]) -> Resu
         if program.is_file() {
             continue;
         }
-        println!("building {package}: up to some minutes, once");
-        let mut build = Command::new(go::find().context("there is no Go")?);
+        println!("building {package}; this happens once and may take a few minutes");
+        let mut build = Command::new(go::find_binary().context("Go is not installed")?);
         build
             .current_dir(sources)
-            .args(verb)
+            .args(go_args)
             .args(["-v", "-trimpath", "-o"])
             .arg(program)
             .arg(package)
             .env("CGO_ENABLED", "0")
             .env("GOTOOLCHAIN", "local");
-        watch(&mut build)?;
+        run_go_build(&mut build)?;
     }
     Ok(())
 }
 
-/// Runs a build that names each package it compiles, and shows now and then how many it has.
-fn watch(build: &mut Command) -> Result<()> {
-    let name = host::shown(build);
-    let failed = || format!("cannot run `{name}`");
-    let mut running = build.stderr(Stdio::piped()).spawn().with_context(failed)?;
-    let said = BufReader::new(running.stderr.take().with_context(failed)?);
+/// Runs a verbose Go build, which prints the name of each package it compiles, and periodically
+/// reports the number of compiled packages.
+fn run_go_build(build: &mut Command) -> Result<()> {
+    let name = host::format_command(build);
+    let error_context = || format!("cannot run `{name}`");
+    let mut child = build
+        .stderr(Stdio::piped())
+        .spawn()
+        .with_context(error_context)?;
+    let stderr = BufReader::new(child.stderr.take().with_context(error_context)?);
     let mut compiled = 0;
-    for line in said.lines() {
-        let line = line.with_context(failed)?;
-        // A package is one word; all else is for the user.
+    for line in stderr.lines() {
+        let line = line.with_context(error_context)?;
+        // A line without spaces is a package name. Any other line is a message for the user.
         if line.contains(' ') {
             eprintln!("{line}");
             continue;
         }
         compiled += 1;
-        if compiled % STEP == 0 {
-            println!("{compiled} packages compiled, of {PACKAGES} at most");
+        if compiled % PROGRESS_INTERVAL == 0 {
+            println!("compiled {compiled} of at most {MAX_GO_PACKAGES} packages");
         }
     }
-    let status = running.wait().with_context(failed)?;
+    let status = child.wait().with_context(error_context)?;
     ensure!(status.success(), "`{name}` failed: {status}");
     Ok(())
 }
 
-/// Those that are used where it cannot be built, as where modules of Go cannot be reached.
-fn instead(error: &anyhow::Error, assets: Option<PathBuf>) -> Result<PathBuf> {
-    let why = format!("the control plane cannot be built: {error:#}");
+/// Returns the directory from `KUBEBUILDER_ASSETS` after the build has failed with `error`, for
+/// example because the Go modules are unreachable. Fails if the variable is unset or a binary is
+/// missing there.
+fn fall_back_to_assets(error: &anyhow::Error, assets: Option<PathBuf>) -> Result<PathBuf> {
+    let reason = format!("the control plane cannot be built: {error:#}");
     let Some(dir) = assets else {
-        let programs = PROGRAMS.join(", ");
+        let programs = REQUIRED_BINARIES.join(", ");
         bail!(
-            "{why}; where Go's modules cannot be reached, have {ASSETS} name a directory with the \
+            "{reason}; if the Go modules are unreachable, set {ASSETS_ENV_VAR} to a directory with the \
              programs {programs}"
         );
     };
-    let (lacking, shown) = (lacking(&dir).join(", "), dir.display());
-    if !lacking.is_empty() {
+    let (missing, dir_display) = (missing_binaries(&dir).join(", "), dir.display());
+    if !missing.is_empty() {
         bail!(
-            "{why}; and {shown}, which {ASSETS} names, has no {lacking}: Kubernetes' server archive \
-             has kubectl and all that begins with kube-, the others have archives of their own"
+            "{reason}; and {dir_display} (from {ASSETS_ENV_VAR}) has no {missing}: Kubernetes' server archive \
+             contains kubectl and the kube-* binaries; the others are released separately"
         );
     }
-    println!("{why}; its programs are those of {shown}, which {ASSETS} names");
+    println!("{reason}; using the binaries in {dir_display} (from {ASSETS_ENV_VAR})");
     Ok(dir)
 }
 
-/// The programs that are not in this directory.
-fn lacking(dir: &Path) -> Vec<&'static str> {
-    let is_lacking = |name: &&str| !dir.join(name).is_file();
-    PROGRAMS.into_iter().filter(is_lacking).collect()
+/// Returns the names of the required binaries that `dir` does not contain.
+fn missing_binaries(dir: &Path) -> Vec<&'static str> {
+    let is_missing = |name: &&str| !dir.join(name).is_file();
+    REQUIRED_BINARIES.into_iter().filter(is_missing).collect()
 }
 
-/// The release of Kubernetes that the sources name.
-fn version(sources: &Path) -> Result<String> {
+/// Returns the Kubernetes version that `go.mod` in `sources` requires.
+fn kubernetes_version(sources: &Path) -> Result<String> {
     let text = files::read(&sources.join("go.mod"))?;
     let mut lines = text.lines().map(str::trim);
-    let found = lines.find_map(|line| line.strip_prefix(KUBERNETES));
-    let found = found.with_context(|| format!("go.mod names no {KUBERNETES}"))?;
-    Ok(found.to_owned())
+    let version = lines.find_map(|line| line.strip_prefix(KUBERNETES_MODULE));
+    let version =
+        version.with_context(|| format!("go.mod does not require {KUBERNETES_MODULE}"))?;
+    Ok(version.to_owned())
 }
 
-/// What tells one state of the sources from another.
-fn digest(sources: &Path) -> Result<String> {
+/// Returns a hash of the names and contents of the files directly in `sources`, for use as a cache
+/// key.
+fn hash_sources(sources: &Path) -> Result<String> {
     let mut hash = 0;
-    for file in files::list(sources)?.iter().filter(|it| it.is_file()) {
-        hash = bytes_hash(files::name(file).as_bytes(), hash);
+    for file in files::list_dir(sources)?
+        .iter()
+        .filter(|path| path.is_file())
+    {
+        hash = bytes_hash(files::file_name(file).as_bytes(), hash);
         hash = bytes_hash(files::read(file)?.as_bytes(), hash);
     }
     Ok(format!("{hash:016x}"))
@@ -292,34 +318,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_build_that_fails_is_an_error() {
-        let run = |line: &str| watch(Command::new("sh").args(["-c", line]));
+    fn go_build_fails_only_on_a_nonzero_exit_status() {
+        let run = |line: &str| run_go_build(Command::new("sh").args(["-c", line]));
         run("echo k8s.io/api >&2").unwrap();
         let error = run("echo '# k8s.io/api' >&2; exit 1").unwrap_err();
         assert!(error.to_string().contains("failed"), "{error}");
     }
 
     #[test]
-    fn where_it_cannot_be_built_the_programs_of_a_directory_are_used() {
+    fn failed_build_falls_back_to_kubebuilder_assets_only_if_all_binaries_are_present() {
         let dir = tempfile::tempdir().unwrap();
-        let cannot = anyhow!("no route to the proxy");
-        let used = |assets: Option<&Path>| {
-            instead(&cannot, assets.map(Path::to_owned)).map_err(|error| error.to_string())
+        let build_error = anyhow!("no route to the proxy");
+        let fall_back = |assets: Option<&Path>| {
+            fall_back_to_assets(&build_error, assets.map(Path::to_owned))
+                .map_err(|error| error.to_string())
         };
-        let error = used(None).unwrap_err();
+        let error = fall_back(None).unwrap_err();
         assert!(error.contains("no route to the proxy"), "{error}");
         assert!(error.contains("KUBEBUILDER_ASSETS"), "{error}");
-        // What envtest brings by itself.
+        // The only binaries that envtest ships.
         for name in ["etcd", "kube-apiserver", "kubectl"] {
             files::write(&dir.path().join(name), "").unwrap();
         }
-        let error = used(Some(dir.path())).unwrap_err();
-        let lacking = "has no agnhost, coredns, flanneld, helm, kube-controller-manager, \
+        let error = fall_back(Some(dir.path())).unwrap_err();
+        let expected = "has no agnhost, coredns, flanneld, helm, kube-controller-manager, \
                        kube-proxy, kube-scheduler, kubelet, metrics-server, network-policies:";
-        assert!(error.contains(lacking), "{error}");
-        for name in PROGRAMS {
+        assert!(error.contains(expected), "{error}");
+        for name in REQUIRED_BINARIES {
             files::write(&dir.path().join(name), "").unwrap();
         }
-        assert_eq!(used(Some(dir.path())), Ok(dir.path().to_owned()));
+        assert_eq!(fall_back(Some(dir.path())), Ok(dir.path().to_owned()));
     }
 }

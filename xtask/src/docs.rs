@@ -1,4 +1,4 @@
-//! Pages of documentation that are made out of the code.
+//! `cargo xtask docs`: generates the documentation that is derived from the code.
 
 #[cfg(test)]
 mod commands;
@@ -22,7 +22,7 @@ pub(crate) const HELP: &str = "\
 Writes the tables of verdicts, commands, annotations and metrics in docs/, the testbed files of
 vagrant/, and deploy/single/naru.yaml. `cargo xtask test lint unit` fails if they are out of date.";
 
-const INTRO: &str = "\
+const VERDICTS_INTRO: &str = "\
 # Verdicts
 
 <!-- Made by `cargo xtask docs` out of crates/lb-common/src/verdict.rs: change it there. -->
@@ -40,8 +40,9 @@ naru explain CLIENT VIP     the verdict on one packet, without sending it
 The counters continue when the agent restarts. `naru detach` removes them.
 ";
 
-/// The groups, what matters most to an operator first.
-const GROUPS: [(Fate, &str, &str); 4] = [
+/// The sections of the verdict page (fate, title and introduction), ordered by importance to an
+/// operator.
+const VERDICT_SECTIONS: [(Fate, &str, &str); 4] = [
     (
         Fate::Drop,
         "Dropped",
@@ -64,27 +65,29 @@ const GROUPS: [(Fate, &str, &str); 4] = [
     ),
 ];
 
-/// `cargo xtask docs`: writes the pages.
+/// Runs `cargo xtask docs`, which rewrites all generated files.
 pub(crate) fn run() -> Result<ExitCode> {
-    for (path, text) in generated()? {
+    for (path, text) in generated_files()? {
         files::write(&path, text)?;
         println!("written: {}", path.display());
     }
-    // Only the tests link to the agent.
-    let mut tables = host::cargo("test");
+    // A test writes these tables, because only xtask's tests depend on the agent crate.
+    let mut tables = host::cargo_command("test");
     tables.args(["--quiet", "-p", "xtask", "docs::reference"]);
-    host::status(tables.env("NARU_DOCS", "write"))?;
-    // The lab's data is not linked to: it would make everybody wait for the lab to build.
-    let vagrant = host::root().join("vagrant");
-    let mut lab = Command::new(host::programs()?.join("naru-lab"));
-    host::status(lab.arg("testbed").arg(&vagrant))?;
+    host::run_command(tables.env("NARU_DOCS", "write"))?;
+    // Runs the lab as a subprocess. Depending on its crate would make every xtask command wait for
+    // the lab to compile.
+    let vagrant = host::workspace_root().join("vagrant");
+    let mut lab = Command::new(host::build_debug_binaries()?.join("naru-lab"));
+    host::run_command(lab.arg("testbed").arg(&vagrant))?;
     println!("written: {}", vagrant.join("topology.json").display());
     Ok(ExitCode::SUCCESS)
 }
 
-/// Fails where a page is not what the code says.
-pub(crate) fn check() -> Result<()> {
-    for (path, text) in generated()? {
+/// Fails if `docs/verdicts.md` or the single-file manifest differs from what would be generated
+/// now.
+pub(crate) fn check_up_to_date() -> Result<()> {
+    for (path, text) in generated_files()? {
         if files::read(&path)? != text {
             let path = path.display();
             bail!("{path} is out of date: run `cargo xtask docs`, and commit it");
@@ -93,21 +96,27 @@ pub(crate) fn check() -> Result<()> {
     Ok(())
 }
 
-/// Returns the generated files, each with its current text.
-fn generated() -> Result<[(PathBuf, String); 2]> {
+/// Returns the path and the expected content of each file that xtask generates itself.
+fn generated_files() -> Result<[(PathBuf, String); 2]> {
     Ok([
-        (host::root().join("docs/verdicts.md"), verdicts()),
-        (install_yaml::path(), install_yaml::generate()?),
+        (
+            host::workspace_root().join("docs/verdicts.md"),
+            render_verdicts_page(),
+        ),
+        (
+            install_yaml::output_path(),
+            install_yaml::generate_manifest()?,
+        ),
     ])
 }
 
-fn verdicts() -> String {
-    let mut page = INTRO.to_owned();
-    for (fate, title, text) in GROUPS {
+fn render_verdicts_page() -> String {
+    let mut page = VERDICTS_INTRO.to_owned();
+    for (fate, title, text) in VERDICT_SECTIONS {
         page += &format!(
             "\n## {title}\n\n{text}\n\n| verdict | meaning, and what to do |\n|---|---|\n"
         );
-        for verdict in Verdict::ALL.iter().filter(|it| it.fate() == fate) {
+        for verdict in Verdict::ALL.iter().filter(|verdict| verdict.fate() == fate) {
             page += &format!("| `{verdict}` | {} |\n", verdict.text().replace('|', "\\|"));
         }
     }
@@ -119,8 +128,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_verdict_has_one_line_with_its_text() {
-        let page = verdicts();
+    fn verdicts_page_has_exactly_one_row_with_the_description_of_each_verdict() {
+        let page = render_verdicts_page();
         for verdict in Verdict::ALL {
             let start = format!("| `{verdict}` | {}", verdict.text());
             let lines = page.lines().filter(|line| line.starts_with(&start));

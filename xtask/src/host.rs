@@ -1,4 +1,4 @@
-//! The machine that this runs on: paths, rights, commands.
+//! Helpers for the machine that xtask runs on: workspace paths, root privileges and subprocesses.
 
 use std::{
     env,
@@ -12,56 +12,62 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail};
-pub(crate) use ebpf_toolchain::find;
+pub(crate) use ebpf_toolchain::find_executable;
 
 use crate::files;
 
-/// What this process may do on the machine.
+/// The access that this process has to root privileges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Privilege {
-    /// It is root.
+    /// The process runs as root.
     Root,
-    /// It may become root through sudo.
+    /// The process can run commands as root through sudo.
     Sudo,
-    /// Neither.
+    /// The process is not root and cannot use sudo.
     None,
 }
 
-/// The root of the workspace that cargo runs this from. It is asked for when this runs: a
-/// checkout may have been moved or copied since this was built.
-pub(crate) fn root() -> &'static Path {
+/// Returns the root directory of the workspace. It is determined at run time, because the checkout
+/// may have been moved or copied since xtask was compiled.
+pub(crate) fn workspace_root() -> &'static Path {
     static ROOT: OnceLock<PathBuf> = OnceLock::new();
     ROOT.get_or_init(|| match env::var_os("CARGO_MANIFEST_DIR") {
-        Some(own) => Path::new(&own).parent().unwrap_or(Path::new(".")).into(),
+        Some(manifest_dir) => Path::new(&manifest_dir)
+            .parent()
+            .unwrap_or(Path::new("."))
+            .into(),
         None => env::current_dir().unwrap_or_default(),
     })
 }
 
-/// Where cargo builds to.
-pub(crate) fn target() -> PathBuf {
+/// Returns cargo's target directory, honouring `CARGO_TARGET_DIR`.
+pub(crate) fn target_dir() -> PathBuf {
     match env::var_os("CARGO_TARGET_DIR") {
-        Some(dir) => root().join(dir),
-        None => root().join("target"),
+        Some(dir) => workspace_root().join(dir),
+        None => workspace_root().join("target"),
     }
 }
 
-/// Where downloads are kept for this user; made where it is not there.
-pub(crate) fn cache() -> Result<PathBuf> {
+/// Returns the user's cache directory for downloads (`~/.cache/naru` by default), and creates it if
+/// necessary.
+pub(crate) fn cache_dir() -> Result<PathBuf> {
     let dir = env::var_os("XDG_CACHE_HOME")
         .map(PathBuf::from)
         .or_else(|| env::home_dir().map(|home| home.join(".cache")))
         .context("there is no home directory for the cache; set XDG_CACHE_HOME")?
         .join("naru");
-    files::make(&dir)?;
+    files::create_dir_all(&dir)?;
     Ok(dir)
 }
 
-/// The cargo that runs this, in the workspace's root.
-pub(crate) fn cargo(verb: &str) -> Command {
+/// Returns a `cargo` command that runs in the workspace root, with the same cargo binary that
+/// started xtask.
+pub(crate) fn cargo_command(subcommand: &str) -> Command {
     let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    cargo.current_dir(root()).arg(verb);
-    // Cargo describes this package to us so. Some build scripts run again, and with them a quarter
-    // of the build, where that differs from what a cargo that was typed by hand says.
+    cargo.current_dir(workspace_root()).arg(subcommand);
+    // Cargo sets these variables to describe the xtask package. If they were inherited, some build
+    // scripts would see another environment than under a manual `cargo` call and rerun, which
+    // repeats a quarter of the build.
     for (name, _) in env::vars_os() {
         let text = name.to_string_lossy();
         if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
@@ -71,36 +77,43 @@ pub(crate) fn cargo(verb: &str) -> Command {
     cargo
 }
 
-/// Builds the agent and the lab as tests and demonstrations run them, and gives the directory
-/// where they are. All use this one build, with the features of the whole workspace: cargo would
-/// compile most dependencies anew for other features.
-pub(crate) fn programs() -> Result<PathBuf> {
-    status(cargo("build").args(["--workspace", "--bin", "naru", "--bin", "naru-lab"]))?;
-    Ok(target().join("debug"))
+/// Builds debug binaries of `naru` and `naru-lab` for tests and demos, and returns their directory.
+/// Builds with `--workspace` so that all callers share one feature set; other features would make
+/// cargo recompile most dependencies.
+pub(crate) fn build_debug_binaries() -> Result<PathBuf> {
+    run_command(cargo_command("build").args([
+        "--workspace",
+        "--bin",
+        "naru",
+        "--bin",
+        "naru-lab",
+    ]))?;
+    Ok(target_dir().join("debug"))
 }
 
-/// Builds optimised programs, as users get them, and gives the directory where they are.
-pub(crate) fn release(packages: &[&str]) -> Result<PathBuf> {
-    let mut build = cargo("build");
+/// Builds `packages` with the release profile, and returns the directory of the binaries.
+pub(crate) fn build_release_binaries(packages: &[&str]) -> Result<PathBuf> {
+    let mut build = cargo_command("build");
     build.arg("--release");
     for package in packages {
         build.args(["-p", package]);
     }
-    status(&mut build)?;
-    Ok(target().join("release"))
+    run_command(&mut build)?;
+    Ok(target_dir().join("release"))
 }
 
-/// Lets this thread, and all that it starts, run only while a core has nothing else to do.
-pub(crate) fn idle() -> Result<()> {
+/// Switches the calling thread to `SCHED_IDLE`, so that the thread and the processes it starts use
+/// only idle CPU time.
+pub(crate) fn set_idle_priority() -> Result<()> {
     let thread = Path::new("/proc/thread-self").read_link();
     let thread = thread.context("cannot read /proc/thread-self")?;
     let mut chrt = Command::new("chrt");
-    status(chrt.args(["--idle", "--pid", "0"]).args(thread.file_name()))
+    run_command(chrt.args(["--idle", "--pid", "0"]).args(thread.file_name()))
 }
 
-/// Runs a command whose output the user is to see.
-pub(crate) fn status(command: &mut Command) -> Result<()> {
-    let name = shown(command);
+/// Runs a command with its output visible to the user. Fails if the exit status is not zero.
+pub(crate) fn run_command(command: &mut Command) -> Result<()> {
+    let name = format_command(command);
     let status = command
         .status()
         .with_context(|| format!("cannot run `{name}`"))?;
@@ -110,15 +123,15 @@ pub(crate) fn status(command: &mut Command) -> Result<()> {
     Ok(())
 }
 
-/// Lets a command take the place of this process, which hands on terminal, signals and exit status
-/// as they are.
+/// Replaces this process with `command`, which then gets the terminal and signals directly and
+/// determines the exit status. Returns only on error.
 pub(crate) fn exec(command: &mut Command) -> Result<ExitCode> {
     let error = command.exec();
-    Err(error).with_context(|| format!("cannot run `{}`", shown(command)))
+    Err(error).with_context(|| format!("cannot run `{}`", format_command(command)))
 }
 
-/// What a command prints, if it succeeds.
-pub(crate) fn output(program: &str, args: &[&str]) -> Option<String> {
+/// Runs a program and returns its standard output, or `None` if it cannot be started or fails.
+pub(crate) fn capture_stdout(program: &str, args: &[&str]) -> Option<String> {
     let output = Command::new(program)
         .args(args)
         .stdin(Stdio::null())
@@ -130,23 +143,29 @@ pub(crate) fn output(program: &str, args: &[&str]) -> Option<String> {
         .then(|| String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// The first line that a command prints about itself.
-pub(crate) fn version(program: &str, args: &[&str]) -> Option<String> {
-    output(program, args)?.lines().next().map(Into::into)
+/// Runs a program with its version arguments, and returns the first line of its output.
+pub(crate) fn program_version(program: &str, args: &[&str]) -> Option<String> {
+    capture_stdout(program, args)?
+        .lines()
+        .next()
+        .map(Into::into)
 }
 
-/// Whether this is root. `/proc/self` belongs to the effective user.
+/// Returns whether the effective user is root, by checking the owner of `/proc/self`.
 pub(crate) fn is_root() -> bool {
-    fs::metadata("/proc/self").is_ok_and(|me| me.uid() == 0)
+    fs::metadata("/proc/self").is_ok_and(|metadata| metadata.uid() == 0)
 }
 
-/// Finds out, once, whether root's rights can be had; on a terminal sudo may ask.
-pub(crate) fn privilege() -> Privilege {
+/// Returns whether this process is root or can use sudo. The first call may prompt for the sudo
+/// password on a terminal; the result is cached.
+pub(crate) fn detect_privilege() -> Privilege {
     static PRIVILEGE: OnceLock<Privilege> = OnceLock::new();
     *PRIVILEGE.get_or_init(|| {
         if is_root() {
             Privilege::Root
-        } else if find("sudo").is_some() && (output("sudo", &["-n", "true"]).is_some() || ask()) {
+        } else if find_executable("sudo").is_some()
+            && (capture_stdout("sudo", &["-n", "true"]).is_some() || prompt_for_sudo_password())
+        {
             Privilege::Sudo
         } else {
             Privilege::None
@@ -154,16 +173,17 @@ pub(crate) fn privilege() -> Privilege {
     })
 }
 
-fn ask() -> bool {
-    let ask = || Command::new("sudo").arg("-v").status();
+fn prompt_for_sudo_password() -> bool {
+    let validate = || Command::new("sudo").arg("-v").status();
     io::stdin().is_terminal()
         && io::stderr().is_terminal()
-        && ask().is_ok_and(|status| status.success())
+        && validate().is_ok_and(|status| status.success())
 }
 
-/// Does a program need root, it runs through this: nothing for root, else sudo.
-pub(crate) fn as_root(program: &Path) -> Result<Command> {
-    match privilege() {
+/// Returns a command that runs `program` as root with the current environment, through `sudo -E` if
+/// necessary. Fails if root privileges are unavailable.
+pub(crate) fn root_command_with_env(program: &Path) -> Result<Command> {
+    match detect_privilege() {
         Privilege::Root => Ok(Command::new(program)),
         Privilege::Sudo => {
             let mut sudo = Command::new("sudo");
@@ -177,19 +197,20 @@ pub(crate) fn as_root(program: &Path) -> Result<Command> {
     }
 }
 
-/// A command that changes the machine, by sudo where this is not root.
-pub(crate) fn by_root(program: &str) -> Command {
+/// Returns a command that runs `program` as root, through sudo if necessary. Meant for system
+/// changes such as installing packages.
+pub(crate) fn root_command(program: &str) -> Command {
     if is_root() {
         return Command::new(program);
     }
-    // Not -E: sudo may refuse that, and packages need none of our environment.
+    // Omits `-E`: sudo may refuse it, and installing packages does not need this environment.
     let mut sudo = Command::new("sudo");
     sudo.arg(program);
     sudo
 }
 
-/// A command as one types it.
-pub(crate) fn shown(command: &Command) -> String {
+/// Formats a command as a user would type it in a shell, without quoting.
+pub(crate) fn format_command(command: &Command) -> String {
     let program = match env::var_os("CARGO") {
         Some(cargo) if cargo == command.get_program() => OsStr::new("cargo"),
         _ => command.get_program(),
@@ -204,10 +225,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_is_shown_as_one_types_it() {
-        let mut install = by_root("apt-get");
+    fn root_command_is_formatted_with_sudo_unless_already_root() {
+        let mut install = root_command("apt-get");
         install.args(["install", "wrk"]);
         let sudo = if is_root() { "" } else { "sudo " };
-        assert_eq!(shown(&install), format!("{sudo}apt-get install wrk"));
+        assert_eq!(
+            format_command(&install),
+            format!("{sudo}apt-get install wrk")
+        );
     }
 }

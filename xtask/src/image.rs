@@ -1,4 +1,4 @@
-//! `cargo xtask image`: the container image of the agent and the controller.
+//! `cargo xtask image`: builds the container image for the agent and the controller.
 
 use std::{
     collections::BTreeSet,
@@ -11,7 +11,7 @@ use anyhow::Result;
 use crate::{
     arch::Arch,
     files, host,
-    setup::{self, Need},
+    setup::{self, Task},
 };
 
 pub(crate) const HELP: &str = "\
@@ -26,66 +26,81 @@ Examples:
   cargo xtask image --arch amd64,arm64             one index for both architectures
   cargo xtask image --name registry.lan/naru:1     with another name";
 
-/// What the set-up has to provide.
-pub(crate) const NEEDS: &[Need] = &[Need::Build, Need::Image];
+/// The tasks whose prerequisites must be installed to build the image.
+pub(crate) const SETUP_TASKS: &[Task] = &[Task::Build, Task::Image];
 
-/// Options of `image`.
+/// Command-line options of `cargo xtask image`.
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// The image's name and tag
-    #[arg(long, value_name = "NAME:TAG", default_value = NAME)]
+    #[arg(long, value_name = "NAME:TAG", default_value = DEFAULT_IMAGE_NAME)]
     name: String,
-    /// The architectures; several make a multi-architecture index, in an OCI archive
+    /// The architectures to build; several produce a multi-architecture index in an OCI archive
     #[arg(long, value_enum, value_delimiter = ',', default_value = Arch::HOST.name())]
     arch: Vec<Arch>,
 }
 
-/// The name by which `deploy/kustomization.yaml` and the chart know it.
-const NAME: &str = concat!("naru.invalid/naru:", env!("CARGO_PKG_VERSION"));
+/// The image name and tag that `deploy/kustomization.yaml` and the Helm chart refer to.
+const DEFAULT_IMAGE_NAME: &str = concat!("naru.invalid/naru:", env!("CARGO_PKG_VERSION"));
 
+/// Runs `cargo xtask image`.
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
-    let needs = args.arch.iter().flat_map(|it| Need::of(*it)).chain(NEEDS);
-    setup::demand(&needs.copied().collect::<Vec<_>>())?;
-    let all = args.arch.iter().copied().collect();
-    println!("image: {}", build(&args.name, &all)?.display());
+    let tasks = args
+        .arch
+        .iter()
+        .flat_map(|arch| Task::for_arch(*arch))
+        .chain(SETUP_TASKS);
+    setup::require(&tasks.copied().collect::<Vec<_>>())?;
+    let architectures = args.arch.iter().copied().collect();
+    println!(
+        "image: {}",
+        build_image(&args.name, &architectures)?.display()
+    );
     Ok(ExitCode::SUCCESS)
 }
 
-/// Builds it under the name that `deploy/` uses.
-pub(crate) fn build_as_deployed() -> Result<PathBuf> {
-    build(NAME, &[Arch::HOST].into())
+/// Builds the image for the host architecture under the name that `deploy/` uses, and returns the
+/// path of the archive.
+pub(crate) fn build_default_image() -> Result<PathBuf> {
+    build_image(DEFAULT_IMAGE_NAME, &[Arch::HOST].into())
 }
 
-/// Builds an image of this name and gives the path of its archive.
-fn build(name: &str, all: &BTreeSet<Arch>) -> Result<PathBuf> {
-    let dir = host::target().join("image");
-    // Images of before are of no use, and archives are not written over.
-    files::remove(&dir)?;
-    // Docker's format has no index, and older tools read no other.
-    let (tag, push, format) = match all.len() {
+/// Builds the image `name` for the given architectures, and returns the path of the archive.
+fn build_image(name: &str, architectures: &BTreeSet<Arch>) -> Result<PathBuf> {
+    let dir = host::target_dir().join("image");
+    // Earlier images are not reused, and buildah does not overwrite an existing archive.
+    files::remove_dir_all(&dir)?;
+    // Older tools read only the Docker archive format, but that format has no multi-architecture
+    // index.
+    let (tag, push, format) = match architectures.len() {
         1 => ("--tag", &["push"][..], "docker"),
         _ => ("--manifest", &["manifest", "push", "--all"][..], "oci"),
     };
-    for arch in all {
-        // All that the image is made of, so that nothing else is looked at.
-        let content = dir.join(arch.name());
-        files::copy(&arch.naru()?, &content.join("naru"))?;
-        let mut bud = buildah(&dir);
+    for arch in architectures {
+        // The build context holds only the binary, so that buildah reads nothing else.
+        let context_dir = dir.join(arch.name());
+        files::copy(&arch.build_static_naru()?, &context_dir.join("naru"))?;
+        let mut bud = buildah_command(&dir);
         bud.args(["bud", "--isolation", "chroot", tag, name])
             .arg(format!("--platform=linux/{}", arch.name()))
-            // The same binary makes the same image.
+            // A fixed timestamp makes the image reproducible.
             .args(["--timestamp", "0", "-f"])
-            .arg(host::root().join("deploy/Containerfile"));
-        host::status(bud.arg(&content))?;
+            .arg(host::workspace_root().join("deploy/Containerfile"));
+        host::run_command(bud.arg(&context_dir))?;
     }
     let archive = dir.join("naru.tar");
-    let to = format!("{format}-archive:{}:{name}", archive.display());
-    host::status(buildah(&dir).args(push).args(["--quiet", name, &to]))?;
+    let destination = format!("{format}-archive:{}:{name}", archive.display());
+    host::run_command(
+        buildah_command(&dir)
+            .args(push)
+            .args(["--quiet", name, &destination]),
+    )?;
     Ok(archive)
 }
 
-/// Buildah with a store of its own, which works on any file system.
-fn buildah(dir: &Path) -> Command {
+/// Returns a `buildah` command with private storage under `dir`. Uses the `vfs` driver, which works
+/// on any file system.
+fn buildah_command(dir: &Path) -> Command {
     let mut buildah = Command::new("buildah");
     buildah
         .args(["--storage-driver", "vfs", "--root"])

@@ -1,4 +1,4 @@
-//! `cargo xtask lab`: a LAN to play in.
+//! `cargo xtask lab`: creates and controls a LAN of network namespaces for experiments.
 
 use std::process::ExitCode;
 
@@ -6,7 +6,7 @@ use anyhow::Result;
 
 use crate::{
     controlplane, host, image,
-    setup::{self, Need},
+    setup::{self, Task},
 };
 
 pub(crate) const HELP: &str = "\
@@ -28,10 +28,10 @@ Examples:
 
 `cargo xtask lab help` lists all commands. If there are several labs, choose one with `--lab NAME`.";
 
-/// Arguments of `lab`.
+/// Command-line arguments of `cargo xtask lab`.
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// What to do, with its arguments
+    /// The lab command and its arguments
     #[arg(
         trailing_var_arg = true,
         allow_hyphen_values = true,
@@ -41,26 +41,28 @@ pub(crate) struct Args {
     words: Vec<String>,
 }
 
-/// Builds where a lab is to be made, then becomes the program that does the work.
+/// Runs `cargo xtask lab`: builds the binaries if a lab is being created, then replaces this
+/// process with `naru-lab`.
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let kubernetes = args.words.iter().any(|word| word == "--kubernetes");
-    let programs = host::target().join("debug");
-    let program = programs.join("naru-lab");
-    // What is in use is not replaced under it, and a command should take no time.
-    if args.words.iter().any(|word| word == "up") || !program.is_file() {
-        let mut needs = vec![Need::Build, Need::Lab];
+    let bin_dir = host::target_dir().join("debug");
+    let lab_binary = bin_dir.join("naru-lab");
+    // Other commands skip the build, so that they start at once and do not replace the binaries of
+    // a running lab.
+    if args.words.iter().any(|word| word == "up") || !lab_binary.is_file() {
+        let mut tasks = vec![Task::Build, Task::Lab];
         if kubernetes {
-            needs.extend([Need::ControlPlane, Need::Image]);
+            tasks.extend([Task::ControlPlane, Task::Image]);
         }
-        setup::demand(&needs)?;
-        host::programs()?;
+        setup::require(&tasks)?;
+        host::build_debug_binaries()?;
     }
-    let mut command = host::as_root(&program)?;
-    command.arg("lab").arg("--naru").arg(programs.join("naru"));
+    let mut command = host::root_command_with_env(&lab_binary)?;
+    command.arg("lab").arg("--naru").arg(bin_dir.join("naru"));
     if kubernetes {
-        let plane = controlplane::programs()?;
-        command.arg("--control-plane").arg(plane);
-        command.arg("--image").arg(image::build_as_deployed()?);
+        let control_plane_dir = controlplane::ensure_binaries()?;
+        command.arg("--control-plane").arg(control_plane_dir);
+        command.arg("--image").arg(image::build_default_image()?);
     }
     host::exec(command.args(&args.words))
 }

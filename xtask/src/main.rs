@@ -1,4 +1,5 @@
-//! The chores of Naru's developers. `cargo xtask --help` lists them.
+//! The task runner for developing Naru: set-up, tests, benchmarks and packaging.
+//! `cargo xtask --help` lists the tasks.
 #![forbid(unsafe_code)]
 
 mod arch;
@@ -59,7 +60,7 @@ enum Command {
     /// Run the fuzz targets, each for a limited time
     #[command(after_help = test::fuzz::HELP)]
     Fuzz(test::fuzz::Args),
-    /// Record how many instructions the verifier walks on each kernel
+    /// Record how many instructions the BPF verifier processes on each kernel
     #[command(after_help = test::kernel::HELP)]
     Verifier,
     /// Build the Debian package
@@ -68,26 +69,26 @@ enum Command {
     /// Build the container image
     #[command(after_help = image::HELP)]
     Image(image::Args),
-    /// Generate the pages and tables that come from the code
+    /// Generate the documentation pages and tables that are derived from the code
     #[command(after_help = docs::HELP)]
     Docs,
 }
 
 fn main() -> ExitCode {
-    let outcome = match Cli::parse().command {
-        Command::Setup => setup::all(),
+    let result = match Cli::parse().command {
+        Command::Setup => setup::install_all(),
         Command::Run(args) => run::run(&args),
         Command::Lab(args) => lab::run(&args),
         Command::Bench(bench) => bench::run(&bench),
         Command::Test(args) => test::run(&args),
         Command::Check => check::run(),
         Command::Fuzz(args) => test::fuzz::run(&args),
-        Command::Verifier => test::kernel::record(),
+        Command::Verifier => test::kernel::update_verifier_baseline(),
         Command::Package(args) => package::run(&args),
         Command::Image(args) => image::run(&args),
         Command::Docs => docs::run(),
     };
-    match outcome {
+    match result {
         Ok(code) => code,
         Err(error) => {
             eprintln!("cargo xtask: {error:#}");

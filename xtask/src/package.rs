@@ -1,4 +1,4 @@
-//! `cargo xtask package`: the Debian package of the agent.
+//! `cargo xtask package`: builds the Debian package of the agent.
 
 use std::{
     path::{Path, PathBuf},
@@ -10,52 +10,56 @@ use anyhow::{Context, Result, bail};
 use crate::{
     arch::Arch,
     files, host,
-    setup::{self, Need},
+    setup::{self, Task},
 };
 
 pub(crate) const HELP: &str = "\
 Builds the agent and packs it with its systemd service, completions, manual pages, examples and
-documentation: target/debian/naru_VERSION_ARCH.deb. It runs where Debian is as new as here, or newer.
-A package for the other architecture has a static program, which needs no library.
-docs/install.md tells how to install it; vagrant/ installs it in virtual machines.
+documentation: target/debian/naru_VERSION_ARCH.deb. It needs this host's Debian release or a newer one.
+A package for the other architecture contains a static binary, which needs no libraries.
+docs/install.md explains how to install it; vagrant/ installs it in virtual machines.
 
 Examples:
   cargo xtask package && sudo apt-get install ./target/debian/naru_*_amd64.deb
   cargo xtask package --arch arm64        for a Raspberry Pi";
 
-/// Options of `package`.
+/// Command-line options of `cargo xtask package`.
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// The architecture
+    /// The architecture to build the package for
     #[arg(long, value_enum, default_value_t = Arch::HOST)]
     arch: Arch,
 }
 
-/// What the set-up has to provide.
-pub(crate) const NEEDS: &[Need] = &[Need::Build, Need::Package];
+/// The tasks whose prerequisites must be installed to build the package.
+pub(crate) const SETUP_TASKS: &[Task] = &[Task::Build, Task::Package];
 
-/// The shells, and the file of each.
-const SHELLS: [(&str, &str); 3] = [
+/// The shells that get completions, each with the name of its completion file.
+const COMPLETION_FILES: [(&str, &str); 3] = [
     ("bash", "naru.bash"),
     ("zsh", "_naru"),
     ("fish", "naru.fish"),
 ];
 
+/// Runs `cargo xtask package`.
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
-    setup::demand(&[NEEDS, Need::of(args.arch)].concat())?;
-    println!("package: {}", pack(args.arch)?.display());
+    setup::require(&[SETUP_TASKS, Task::for_arch(args.arch)].concat())?;
+    println!("package: {}", build_package(args.arch)?.display());
     Ok(ExitCode::SUCCESS)
 }
 
-/// Builds the program, packs it, and gives the package's path.
-pub(crate) fn pack(arch: Arch) -> Result<PathBuf> {
-    let mut deb = host::cargo("deb");
+/// Builds `naru` and its Debian package, and returns the path of the package.
+pub(crate) fn build_package(arch: Arch) -> Result<PathBuf> {
+    let mut deb = host::cargo_command("deb");
     if arch == Arch::HOST {
-        let programs = host::release(&["naru"])?;
-        document(&programs, &programs)?;
+        let bin_dir = host::build_release_binaries(&["naru"])?;
+        generate_completions_and_man_pages(&bin_dir, &bin_dir)?;
     } else {
-        document(&host::programs()?, &arch.naru()?.with_file_name(""))?;
-        deb.args(["--target", arch.target(), "--no-strip"]);
+        generate_completions_and_man_pages(
+            &host::build_debug_binaries()?,
+            &arch.build_static_naru()?.with_file_name(""),
+        )?;
+        deb.args(["--target", arch.musl_target(), "--no-strip"]);
     }
     let output = deb
         .args(["--package", "naru", "--no-build"])
@@ -65,31 +69,34 @@ pub(crate) fn pack(arch: Arch) -> Result<PathBuf> {
     if !output.status.success() {
         bail!("`cargo deb` failed: {}", output.status);
     }
-    // The last line that it prints is the path.
+    // `cargo deb` prints the package's path on its last line.
     let text = String::from_utf8_lossy(&output.stdout);
     let path = text.lines().last().unwrap_or_default().trim();
-    let path = host::root().join(path);
+    let path = host::workspace_root().join(path);
     if !path.is_file() {
-        bail!("`cargo deb` made no package: it printed `{}`", text.trim());
+        bail!(
+            "`cargo deb` produced no package: it printed `{}`",
+            text.trim()
+        );
     }
     Ok(path)
 }
 
-/// Writes completions and manual pages, by the `native` program, to where the package's manifest
-/// looks for them: beside the program that is packed.
-fn document(native: &Path, programs: &Path) -> Result<()> {
-    let naru = native.join("naru");
+/// Generates shell completions and manual pages by running the `naru` in `native_dir`. Writes them
+/// to `output_dir`, next to the packaged binary, where the package manifest expects them.
+fn generate_completions_and_man_pages(native_dir: &Path, output_dir: &Path) -> Result<()> {
+    let naru = native_dir.join("naru");
     let program = naru.display().to_string();
-    for (shell, file) in SHELLS {
-        let text = host::output(&program, &["completions", shell])
+    for (shell, file) in COMPLETION_FILES {
+        let text = host::capture_stdout(&program, &["completions", shell])
             .with_context(|| format!("{program} prints no completions for {shell}"))?;
-        files::write(&programs.join("completions").join(file), text)?;
+        files::write(&output_dir.join("completions").join(file), text)?;
     }
-    let manual = programs.join("man");
-    // A page of a command that is gone must not be packed.
-    files::remove(&manual)?;
-    files::make(&manual)?;
-    host::status(Command::new(naru).arg("man").arg(&manual))?;
-    // `cargo deb` does so for all but what it finds beside the program.
-    host::status(Command::new("gzip").arg("-9nr").arg(manual))
+    let man_dir = output_dir.join("man");
+    // Removes old pages, so that the page of a deleted subcommand is not packaged.
+    files::remove_dir_all(&man_dir)?;
+    files::create_dir_all(&man_dir)?;
+    host::run_command(Command::new(naru).arg("man").arg(&man_dir))?;
+    // `cargo deb` compresses manual pages itself, except those in the target directory.
+    host::run_command(Command::new("gzip").arg("-9nr").arg(man_dir))
 }

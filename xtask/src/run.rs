@@ -1,4 +1,4 @@
-//! `cargo xtask run`: builds everything and shows it at work.
+//! `cargo xtask run`: builds Naru, then runs the demo or `naru` itself.
 
 use std::process::ExitCode;
 
@@ -6,7 +6,7 @@ use anyhow::Result;
 
 use crate::{
     host,
-    setup::{self, Need},
+    setup::{self, Task},
 };
 
 pub(crate) const HELP: &str = "\
@@ -21,10 +21,10 @@ Examples:
       --backend 10.0.0.11:8080 --backend 10.0.0.12:8080
                                     run the agent on this host";
 
-/// Arguments of `run`.
+/// Command-line arguments of `cargo xtask run`.
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// Exit after the last step, also on a terminal
+    /// Exit after the last step, even on a terminal
     #[arg(long, conflicts_with = "naru")]
     once: bool,
     /// Run `naru` on this host with these arguments, for example `-- agent --help`
@@ -32,18 +32,19 @@ pub(crate) struct Args {
     naru: Vec<String>,
 }
 
-/// Builds, then becomes the program that is to run.
+/// Runs `cargo xtask run`: builds the binaries, then replaces this process with the demo or with
+/// `naru`.
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     if !args.naru.is_empty() {
-        // The agent on this host needs no lab.
-        setup::demand(&[Need::Build])?;
-        let naru = host::programs()?.join("naru");
-        return host::exec(host::as_root(&naru)?.args(&args.naru));
+        // Running the agent on this host does not need the lab's prerequisites.
+        setup::require(&[Task::Build])?;
+        let naru = host::build_debug_binaries()?.join("naru");
+        return host::exec(host::root_command_with_env(&naru)?.args(&args.naru));
     }
-    setup::demand(&[Need::Build, Need::Lab])?;
-    let programs = host::programs()?;
-    let mut demo = host::as_root(&programs.join("naru-lab"))?;
-    demo.args(["demo", "--naru"]).arg(programs.join("naru"));
-    // An interrupt then reaches the lab alone, and the shell waits for its cleaning.
+    setup::require(&[Task::Build, Task::Lab])?;
+    let bin_dir = host::build_debug_binaries()?;
+    let mut demo = host::root_command_with_env(&bin_dir.join("naru-lab"))?;
+    demo.args(["demo", "--naru"]).arg(bin_dir.join("naru"));
+    // After exec, Ctrl-C reaches only the lab, and the shell waits until the lab has cleaned up.
     host::exec(demo.args(args.once.then_some("--once")))
 }

@@ -1,4 +1,4 @@
-//! The house rules that no compiler knows, as tests.
+//! Checks the project's source rules that the compiler and clippy do not enforce.
 
 mod imports;
 
@@ -8,150 +8,158 @@ use anyhow::Result;
 
 use crate::files;
 
-/// Ways to make a pointer of a number, which in the kernel part is a packet's address.
-const CASTS: [&str; 4] = [
+/// Code patterns that turn an integer into a pointer. In the eBPF program, such an integer is a
+/// packet address.
+const POINTER_CASTS: [&str; 4] = [
     "as *const",
     "as *mut",
     "with_exposed_provenance",
     "from_raw_parts",
 ];
 
-/// A rule, and the places that break it.
-pub(crate) type Verdict = (&'static str, Vec<String>);
+/// The description of a rule, and the source locations that violate it.
+pub(crate) type RuleResult = (&'static str, Vec<String>);
 
-/// A source file, with its path from the workspace's root.
-struct Source {
+/// A Rust source file, with its path relative to the workspace root.
+struct SourceFile {
     path: String,
     text: String,
 }
 
-/// Holds all Rust sources under `root` against the rules.
-pub(crate) fn check(root: &Path) -> Result<Vec<Verdict>> {
+/// Checks all Rust source files under `root`, and returns one result per rule.
+pub(crate) fn check_workspace(root: &Path) -> Result<Vec<RuleResult>> {
     let mut sources = Vec::new();
-    collect(root, root, &mut sources)?;
+    collect_source_files(root, root, &mut sources)?;
     sources.sort_by(|a, b| a.path.cmp(&b.path));
-    Ok(judge(&sources))
+    Ok(check_rules(&sources))
 }
 
-fn judge(sources: &[Source]) -> Vec<Verdict> {
-    let agent = |path: &str| {
+fn check_rules(sources: &[SourceFile]) -> Vec<RuleResult> {
+    let is_agent_file = |path: &str| {
         let crates = [
             "lb-userspace/",
             "crates/lb-model/",
             "crates/lb-source/",
             "crates/lb-node/",
         ];
-        crates.iter().any(|it| path.starts_with(it))
+        crates.iter().any(|prefix| path.starts_with(prefix))
             && !path.starts_with("crates/lb-node/src/datapath/")
     };
-    let safe = |path: &str| agent(path) && path != "crates/lb-source/src/lease.rs";
-    let kernel = |path: &str| {
+    let forbids_unsafe =
+        |path: &str| is_agent_file(path) && path != "crates/lb-source/src/lease.rs";
+    let forbids_pointer_casts = |path: &str| {
         (path.starts_with("lb-ebpf/") || path.starts_with("bench/ebpf/"))
             && path != "lb-ebpf/src/packet/view.rs"
     };
-    let find = |applies: &dyn Fn(&str) -> bool, breaks: &dyn Fn(&str) -> bool| {
-        let chosen = sources.iter().filter(|source| applies(&source.path));
-        chosen.flat_map(|source| source.lines(breaks)).collect()
+    let find_violations = |applies: &dyn Fn(&str) -> bool, violates: &dyn Fn(&str) -> bool| {
+        let files = sources.iter().filter(|source| applies(&source.path));
+        files
+            .flat_map(|source| source.violating_lines(violates))
+            .collect()
     };
     vec![
         (
             "only crates/lb-node/src/datapath names aya in the agent",
-            find(&agent, &|code| {
+            find_violations(&is_agent_file, &|code| {
                 ["aya", "aya_log", "aya_obj"]
                     .iter()
-                    .any(|n| has_word(code, n))
+                    .any(|name| has_word(code, name))
             }),
         ),
         (
             "only crates/lb-node/src/datapath and crates/lb-source/src/lease.rs are unsafe in the agent",
-            find(&safe, &|code| has_word(code, "unsafe")),
+            find_violations(&forbids_unsafe, &|code| has_word(code, "unsafe")),
         ),
         (
             "only lb-ebpf/src/packet/view.rs makes pointers of packet addresses",
-            find(&kernel, &|code| {
-                CASTS.iter().any(|cast| code.contains(cast))
+            find_violations(&forbids_pointer_casts, &|code| {
+                POINTER_CASTS.iter().any(|cast| code.contains(cast))
             }),
         ),
         (
-            "nothing but tests unwraps",
+            "only tests may call unwrap",
             sources
                 .iter()
-                .flat_map(|source| source.untested_lines(".unwrap()"))
+                .flat_map(|source| source.non_test_lines_containing(".unwrap()"))
                 .collect(),
         ),
-        ("no modules import each other", imports::cycles(sources)),
+        (
+            "sibling modules must not have cyclic imports",
+            imports::find_cycles(sources),
+        ),
     ]
 }
 
-fn collect(root: &Path, dir: &Path, sources: &mut Vec<Source>) -> Result<()> {
-    for path in files::list(dir)? {
-        let name = files::name(&path);
+fn collect_source_files(root: &Path, dir: &Path, sources: &mut Vec<SourceFile>) -> Result<()> {
+    for path in files::list_dir(dir)? {
+        let name = files::file_name(&path);
         if path.is_dir() {
-            // Not ours: what cargo builds, and what tools keep.
+            // Skips cargo's build output and the hidden directories of other tools.
             if name != "target" && !name.starts_with('.') {
-                collect(root, &path, sources)?;
+                collect_source_files(root, &path, sources)?;
             }
         } else if name.ends_with(".rs") {
             let text = files::read(&path)?;
             let path = path.strip_prefix(root).unwrap_or(&path);
             let path = path.display().to_string();
-            sources.push(Source { path, text });
+            sources.push(SourceFile { path, text });
         }
     }
     Ok(())
 }
 
-// === impl Source ===
+// === impl SourceFile ===
 
-impl Source {
-    fn lines(&self, breaks: &dyn Fn(&str) -> bool) -> Vec<String> {
+impl SourceFile {
+    /// Returns `path:number: text` for each line whose code matches `violates`.
+    fn violating_lines(&self, violates: &dyn Fn(&str) -> bool) -> Vec<String> {
         let numbered = self.text.lines().enumerate();
         numbered
-            .filter(|(_, line)| breaks(&code(line)))
+            .filter(|(_, line)| violates(&strip_comment_and_strings(line)))
             .map(|(index, line)| format!("{}:{}: {}", self.path, index + 1, line.trim()))
             .collect()
     }
 
-    /// The text down to where the tests begin: those come last in a file.
-    fn untested(&self) -> &str {
+    /// Returns the text before the first `#[cfg(test)]`. Tests come last in a file by convention.
+    fn non_test_text(&self) -> &str {
         let end = self.text.find("#[cfg(test)]").unwrap_or(self.text.len());
         &self.text[..end]
     }
 
-    /// Lines of that with this code.
-    fn untested_lines(&self, pattern: &str) -> Vec<String> {
+    /// Returns the lines outside tests whose code contains `pattern`.
+    fn non_test_lines_containing(&self, pattern: &str) -> Vec<String> {
         let is_test = self.path.starts_with("tests/src/")
             || self.path.contains("/tests/")
             || self.path.ends_with("/tests.rs");
         if is_test {
             return Vec::new();
         }
-        let tested = Self {
+        let non_test = Self {
             path: self.path.clone(),
-            text: self.untested().into(),
+            text: self.non_test_text().into(),
         };
-        tested.lines(&|code| code.contains(pattern))
+        non_test.violating_lines(&|code| code.contains(pattern))
     }
 }
 
-/// A line without its comment and without what stands in string literals.
+/// Returns a line of Rust without its comment and its string literals.
 ///
-/// Good for one line at a time; a literal of several lines counts as code.
-fn code(line: &str) -> String {
+/// Looks at one line only, so the later lines of a multi-line literal count as code.
+fn strip_comment_and_strings(line: &str) -> String {
     let mut code = String::new();
-    let mut quoted = false;
+    let mut in_string = false;
     let mut chars = line.chars().peekable();
     while let Some(char) = chars.next() {
         match char {
-            '\\' if quoted => {
+            '\\' if in_string => {
                 chars.next();
             }
-            '\'' if !quoted && chars.peek() == Some(&'"') => {
+            '\'' if !in_string && chars.peek() == Some(&'"') => {
                 chars.next();
             }
-            '"' => quoted = !quoted,
-            '/' if !quoted && chars.peek() == Some(&'/') => break,
-            _ if !quoted => code.push(char),
+            '"' => in_string = !in_string,
+            '/' if !in_string && chars.peek() == Some(&'/') => break,
+            _ if !in_string => code.push(char),
             _ => {}
         }
     }
@@ -160,7 +168,7 @@ fn code(line: &str) -> String {
 
 fn has_word(code: &str, word: &str) -> bool {
     code.split(|char: char| !char.is_alphanumeric() && char != '_')
-        .any(|found| found == word)
+        .any(|token| token == word)
 }
 
 #[cfg(test)]
@@ -168,12 +176,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_rule_is_for_its_files_and_for_code_alone() {
+    fn rules_apply_only_to_their_own_files_and_ignore_comments_and_strings() {
         let unsafe_aya = "use aya::Ebpf;\nunsafe { f() }\n";
         let harmless =
             "#![forbid(unsafe_code)]\n// unsafe aya::\nlet s = \"aya \\\" unsafe\"; //!\n";
         let pointer = "let header = ctx.data() as *const Header;";
-        let handed_on = "View::new(ctx.data(), ctx.data_end())";
+        let no_cast = "View::new(ctx.data(), ctx.data_end())";
         let unwraps = "fn f() { g().unwrap() }\n";
         let tests_unwrap = format!("#[cfg(test)]\n{unwraps}");
         let cases: [(&str, &str, &[usize]); 10] = [
@@ -183,20 +191,20 @@ mod tests {
             ("lb-userspace/src/main.rs", harmless, &[]),
             ("lb-ebpf/src/packet/parse.rs", pointer, &[2]),
             ("lb-ebpf/src/packet/view.rs", pointer, &[]),
-            ("lb-ebpf/src/packet/xdp.rs", handed_on, &[]),
+            ("lb-ebpf/src/packet/xdp.rs", no_cast, &[]),
             ("tests/lab/src/net.rs", unwraps, &[3]),
             ("tests/lab/src/net.rs", &tests_unwrap, &[]),
             ("tests/tests/lan.rs", unwraps, &[]),
         ];
         for (path, text, expected) in cases {
-            let verdicts = judge(&[Source {
+            let results = check_rules(&[SourceFile {
                 path: path.into(),
                 text: text.into(),
             }]);
-            let broken = verdicts.iter().enumerate();
-            let broken = broken.filter(|(_, (_, places))| !places.is_empty());
-            let broken: Vec<_> = broken.map(|(index, _)| index).collect();
-            assert_eq!(broken, expected, "{path}: {text}");
+            let violated = results.iter().enumerate();
+            let violated = violated.filter(|(_, (_, violations))| !violations.is_empty());
+            let violated: Vec<_> = violated.map(|(index, _)| index).collect();
+            assert_eq!(violated, expected, "{path}: {text}");
         }
     }
 }

@@ -1,111 +1,125 @@
-//! What the benchmark's generator of frames is told, and what its sink tells.
+//! Map values that configure the benchmark's frame generator and hold the frames captured by its
+//! sink.
 
-/// Value of map `PLAN`, 132 bytes: which frames to make.
+/// Configuration of the benchmark's frame generator: the value of the `PLAN` map, 136 bytes.
 ///
-/// A frame is the template with other addresses and another port in it. Those of flow `n` are
-/// the first ones plus `n`, 32,768 ports to an address; or what [`Seen`] says, turned round.
+/// Each frame is the template with different addresses and client port. Flow `n` uses the first
+/// address and port plus `n`, with 32,768 ports per address. A reply uses the addresses of a
+/// [`CapturedFrame`], swapped.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Plan {
-    /// How many flows there are, less one: a power of two less one.
-    pub mask: u32,
-    /// [`Self::RANDOM`], [`Self::IN_TURN`] or [`Self::REPLIES`].
-    pub order: u32,
-    /// How many frames were made, unless at random.
-    pub made: u32,
-    /// Bytes of the template that count, a multiple of four.
-    pub len: u32,
-    /// Offset of the source address's last four bytes.
-    pub source: u32,
-    /// Offset of the destination address's last four bytes.
-    pub destination: u32,
-    /// Offset of the client's port: the source's, and in replies the destination's.
-    pub port: u32,
-    /// Offset of the IPv4 header's checksum; 0: there is none.
-    pub ip_checksum: u32,
-    /// The sum of that header without addresses, of 16-bit words in memory order.
-    pub ip_sum: u32,
-    /// Offset of the TCP header's checksum.
-    pub tcp_checksum: u32,
-    /// The sum that it covers, without the last four bytes of addresses and the port.
-    pub tcp_sum: u32,
-    /// The last four bytes of the first source address, as a number.
+pub struct GeneratorConfig {
+    /// The number of flows minus one. The number of flows is a power of two.
+    pub flow_mask: u32,
+    /// The order in which flows are generated: [`Self::RANDOM`], [`Self::SEQUENTIAL`] or
+    /// [`Self::REPLIES`].
+    pub flow_order: u32,
+    /// Number of frames generated so far. Not counted if the flow order is random.
+    pub frames_generated: u32,
+    /// Length of the used part of the template in bytes, a multiple of four.
+    pub template_len: u32,
+    /// Offset in the frame of the last four bytes of the source address.
+    pub source_offset: u32,
+    /// Offset in the frame of the last four bytes of the destination address.
+    pub destination_offset: u32,
+    /// Offset in the frame of the client's port: the source port in requests, the destination port
+    /// in replies.
+    pub port_offset: u32,
+    /// Offset in the frame of the IPv4 header checksum, or 0 for IPv6.
+    pub ip_checksum_offset: u32,
+    /// Partial checksum of the IPv4 header: the sum of its 16-bit words in network byte order,
+    /// excluding the addresses.
+    pub ip_partial_sum: u32,
+    /// Offset in the frame of the TCP checksum.
+    pub tcp_checksum_offset: u32,
+    /// Partial TCP checksum, excluding the client's port and the last four bytes of both addresses.
+    pub tcp_partial_sum: u32,
+    /// The last four bytes of the first flow's source address, in host byte order.
     pub first_source: u32,
-    /// The first source port, as a number.
+    /// The first flow's source port, in host byte order.
     pub first_port: u32,
-    /// The last four bytes of the first destination address, as a number.
+    /// The last four bytes of the first flow's destination address, in host byte order.
     pub first_destination: u32,
-    /// How many destination addresses there are, at least one.
-    pub destinations: u32,
-    /// All headers of a frame, in memory order.
-    pub template: [u32; Plan::WORDS],
+    /// Number of destination addresses that flows are spread over, at least 1.
+    pub destination_count: u32,
+    /// The Ethernet, IP and TCP headers that every generated frame starts from, in network byte
+    /// order.
+    pub template: [u32; GeneratorConfig::TEMPLATE_WORDS],
 }
 
-impl Plan {
-    /// Words of a template: Ethernet, IPv6 and TCP.
-    pub const WORDS: usize = 19;
-    /// Flows that share a source address.
-    pub const PORTS: u32 = 1 << 15;
-    /// [`Self::order`]: any flow at any time.
+impl GeneratorConfig {
+    /// Size of the template in 32-bit words, enough for Ethernet, IPv6 and TCP headers.
+    pub const TEMPLATE_WORDS: usize = 19;
+    /// Number of flows that share one source address and differ only by source port.
+    pub const PORTS_PER_ADDRESS: u32 = 1 << 15;
+    /// Value of [`Self::flow_order`]: each frame belongs to a randomly chosen flow.
     pub const RANDOM: u32 = 0;
-    /// [`Self::order`]: each flow in its turn.
-    pub const IN_TURN: u32 = 1;
-    /// [`Self::order`]: replies, in the order of map `SEEN`.
+    /// Value of [`Self::flow_order`]: frames cycle through the flows in order.
+    pub const SEQUENTIAL: u32 = 1;
+    /// Value of [`Self::flow_order`]: frames are replies to the captured frames, in the order of
+    /// the `SEEN` map.
     pub const REPLIES: u32 = 2;
 
-    /// The last four bytes of source and destination address, and the source port, of flow
-    /// `n`, as numbers.
+    /// Returns the source address, destination address and source port of flow `n`, in host byte
+    /// order. Each address is represented by its last four bytes.
     #[inline(always)]
-    pub const fn ends(&self, n: u32) -> (u32, u32, u16) {
-        let destination = match self.destinations {
+    pub const fn flow_endpoints(&self, n: u32) -> (u32, u32, u16) {
+        let destination = match self.destination_count {
             0 | 1 => self.first_destination,
-            several => self.first_destination + n % several,
+            count => self.first_destination + n % count,
         };
-        let port = (self.first_port + n % Self::PORTS) as u16;
-        (self.first_source + n / Self::PORTS, destination, port)
+        let port = (self.first_port + n % Self::PORTS_PER_ADDRESS) as u16;
+        (
+            self.first_source + n / Self::PORTS_PER_ADDRESS,
+            destination,
+            port,
+        )
     }
 }
 
-/// Value of map `SEEN`, 12 bytes: the ends of a frame that arrived at the sink.
+/// The addresses and client port of a frame that arrived at the benchmark's sink: a value of the
+/// `SEEN` map, 12 bytes.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Seen {
-    /// The source address's last four bytes, in memory order.
+pub struct CapturedFrame {
+    /// The last four bytes of the source address, in network byte order.
     pub source: u32,
-    /// The destination address's last four bytes, in memory order.
+    /// The last four bytes of the destination address, in network byte order.
     pub destination: u32,
-    /// The client's port, in memory order.
+    /// The client's port, in network byte order.
     pub port: u16,
-    /// Always 1 in frames that were seen.
-    pub there: u16,
+    /// 1 if this map entry holds a captured frame, 0 if it is empty.
+    pub valid: u16,
 }
 
-/// Value of map `WATCH`, 16 bytes: what the sink takes down, besides counting.
+/// Selects the frames that the benchmark's sink captures in addition to counting them: the value of
+/// the `WATCH` map, 16 bytes.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Watch {
-    /// [`Self::NOTHING`], [`Self::EACH`] or [`Self::LAST`].
-    pub what: u32,
-    /// How many frames were taken down.
-    pub taken: u32,
-    /// How many flows there are, less one.
-    pub mask: u32,
-    /// 1 where they are replies: the client's port is the destination's.
-    pub replies: u32,
+pub struct CaptureConfig {
+    /// The capture mode: [`Self::COUNT_ONLY`], [`Self::ALL_FRAMES`] or [`Self::LAST_FRAME`].
+    pub mode: u32,
+    /// Number of frames captured so far.
+    pub frames_captured: u32,
+    /// The number of flows minus one. The number of flows is a power of two.
+    pub flow_mask: u32,
+    /// 1 if the arriving frames are replies, in which the client's port is the destination port.
+    pub frames_are_replies: u32,
 }
 
-impl Watch {
-    /// [`Self::what`]: it counts only.
-    pub const NOTHING: u32 = 0;
-    /// [`Self::what`]: every frame, scattered over `SEEN`.
-    pub const EACH: u32 = 1;
-    /// [`Self::what`]: the last frame, in `LAST`.
-    pub const LAST: u32 = 2;
+impl CaptureConfig {
+    /// Value of [`Self::mode`]: count frames without capturing any.
+    pub const COUNT_ONLY: u32 = 0;
+    /// Value of [`Self::mode`]: capture every frame, at scattered indices of the `SEEN` map.
+    pub const ALL_FRAMES: u32 = 1;
+    /// Value of [`Self::mode`]: capture only the most recent frame, in the `LAST` map.
+    pub const LAST_FRAME: u32 = 2;
 
-    /// Where in `SEEN` the next frame goes: far from the one before, so that replies in the
-    /// order of that map meet the flow table in no order. An odd factor hits each index once.
+    /// Returns the index in the `SEEN` map for the next captured frame. Consecutive frames are
+    /// stored far apart, so that replies generated in map order access the flow table in random
+    /// order. Multiplying by an odd factor visits each index exactly once.
     #[inline(always)]
-    pub const fn place(&self) -> u32 {
-        self.taken.wrapping_mul(0x9e37_79b1) & self.mask
+    pub const fn next_capture_index(&self) -> u32 {
+        self.frames_captured.wrapping_mul(0x9e37_79b1) & self.flow_mask
     }
 }

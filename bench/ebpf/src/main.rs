@@ -1,10 +1,12 @@
-//! The benchmark's generator of frames.
+//! The packet generator of the benchmark.
 //!
-//! Frames circulate: the candidate sends each to a far end of the node's devices, where
-//! `bench_next` counts it, writes the headers of the next flow into it and sends it back to the
-//! candidate. A single program is measured with repeated test runs instead. They give a program
-//! the frame as the last run has left it, so `bench_generate` writes all headers first and then
-//! calls the program.
+//! Frames circulate in a loop. The program under test (the candidate) sends each frame to the peer
+//! of one of the node's veth devices. There `bench_next` counts the frame, overwrites its headers
+//! with those of the next flow, and sends it back to the candidate.
+//!
+//! A single program is measured with repeated `BPF_PROG_TEST_RUN` runs instead. Each run sees the
+//! frame as the previous run left it, so `bench_generate` rewrites all headers and then tail-calls
+//! the candidate.
 #![no_std]
 #![no_main]
 #![feature(asm_experimental_arch)]
@@ -12,7 +14,7 @@
 #[allow(dead_code, reason = "the benchmark on the host uses the rest")]
 mod layout;
 #[path = "../../../lb-ebpf/src/packet/view.rs"]
-#[expect(dead_code, reason = "the agent's program needs more of it")]
+#[expect(dead_code, reason = "only the main program uses all of this module")]
 mod packet;
 
 use aya_ebpf::{
@@ -24,219 +26,225 @@ use aya_ebpf::{
 };
 
 use crate::{
-    layout::{Plan, Seen, Watch},
+    layout::{CaptureConfig, CapturedFrame, GeneratorConfig},
     packet::View,
 };
 
-/// Ethernet types as they are read from memory.
+/// The EtherType of IPv4, in network byte order.
 const IPV4: u16 = 0x0800_u16.to_be();
-/// See [`IPV4`].
+/// The EtherType of IPv6, in network byte order.
 const IPV6: u16 = 0x86dd_u16.to_be();
 const TCP: u8 = 6;
 const UDP: u8 = 17;
 
-/// How many frames are made between two times in `TIMES`: as many as circulate, so that each is the
-/// time of one round.
-const STEP: u32 = 32;
-/// How many times there is room for: a power of two.
-const STEPS: usize = 1 << 14;
+/// Number of frames generated between two timestamps in `TIMES`. It equals the number of frames in
+/// circulation, so each interval covers one full round.
+const FRAMES_PER_TIMESTAMP: u32 = 32;
+/// Capacity of `TIMES` in timestamps. Must be a power of two.
+const MAX_TIMESTAMPS: usize = 1 << 14;
 
 #[btf_map]
-static PLAN: Array<Plan, 1> = Array::new();
-/// The program to measure, at XDP.
+static PLAN: Array<GeneratorConfig, 1> = Array::new();
+/// The XDP program under test, as a tail-call target.
 #[btf_map]
 static CANDIDATE: ProgramArray<1> = ProgramArray::new();
-/// The program to measure, at TC.
+/// The TC program under test, as a tail-call target.
 #[btf_map]
 static CLASSIFIER: ProgramArray<1> = ProgramArray::new();
-/// How many frames arrived.
+/// Number of TCP frames that have reached the sink, per CPU.
 #[btf_map]
 static ARRIVED: PerCpuArray<u64, 1> = PerCpuArray::new();
-/// How many frames are still to be made: at 0 all end.
+/// Number of frames still to be generated. At 0, the circulating frames are dropped.
 #[btf_map]
 static LEFT: Array<u32, 1> = Array::new();
-/// The device by which frames go to the candidate.
+/// Index of the interface through which frames are sent to the program under test.
 #[btf_map]
 static ENTRY: Array<u32, 1> = Array::new();
-/// When there were so many steps left, in nanoseconds.
+/// Timestamps in nanoseconds, indexed by the number of rounds that remained when each was taken.
 #[btf_map]
-static TIMES: Array<[u64; STEPS], 1> = Array::new();
+static TIMES: Array<[u64; MAX_TIMESTAMPS], 1> = Array::new();
 #[btf_map]
-static WATCH: Array<Watch, 1> = Array::new();
-/// The frames that arrived; as many as there are flows.
+static WATCH: Array<CaptureConfig, 1> = Array::new();
+/// Addresses and ports of the frames that reached the sink, one entry per flow.
 #[btf_map]
-static SEEN: Array<Seen, 1> = Array::new();
+static SEEN: Array<CapturedFrame, 1> = Array::new();
 #[btf_map]
-static LAST: Array<Seen, 1> = Array::new();
+static LAST: Array<CapturedFrame, 1> = Array::new();
 
-/// Makes a frame and runs the candidate on it.
+/// Generates a frame and tail-calls the XDP program under test.
 #[xdp(frags)]
 fn bench_generate(ctx: XdpContext) -> u32 {
-    // SAFETY: of this run's context; nothing moves the packet.
+    // SAFETY: the pointers come from this program's context, and no helper moves the packet.
     let view = unsafe { View::new(ctx.data(), ctx.data_end()) };
-    if generate(view).is_some() {
-        // SAFETY: nothing is held that would have to be dropped.
+    if generate_frame(view).is_some() {
+        // SAFETY: no live value needs to be dropped if the tail call does not return.
         unsafe { CANDIDATE.tail_call(&ctx, 0) };
     }
     xdp_action::XDP_ABORTED
 }
 
-/// The same at TC.
+/// Generates a frame and tail-calls the TC program under test.
 #[classifier]
 fn bench_generate_tc(ctx: TcContext) -> i32 {
-    // SAFETY: of this run's context; nothing moves the packet.
+    // SAFETY: the pointers come from this program's context, and no helper moves the packet.
     let view = unsafe { View::new(ctx.data(), ctx.data_end()) };
-    if generate(view).is_some() {
-        // SAFETY: nothing is held that would have to be dropped.
+    if generate_frame(view).is_some() {
+        // SAFETY: no live value needs to be dropped if the tail call does not return.
         unsafe { CLASSIFIER.tail_call(&ctx, 0) };
     }
     TC_ACT_SHOT
 }
 
-/// Sends back what comes.
+/// Sends every frame back out of the interface that received it.
 #[xdp(frags)]
 fn bench_tx(_: XdpContext) -> u32 {
     xdp_action::XDP_TX
 }
 
-/// Gives what comes to the stack.
+/// Passes every frame from XDP to the network stack.
 #[xdp(frags)]
 fn bench_pass(_: XdpContext) -> u32 {
     xdp_action::XDP_PASS
 }
 
-/// Leaves what comes alone.
+/// Accepts every packet at TC without changing it.
 #[classifier]
 fn bench_pass_tc(_: TcContext) -> i32 {
     TC_ACT_OK
 }
 
-/// Counts a frame that has arrived, and sends the next one by `ENTRY`.
+/// Counts a frame that has reached the sink, and sends the next frame through the interface in
+/// `ENTRY`.
 #[xdp(frags)]
 fn bench_next(ctx: XdpContext) -> u32 {
-    // SAFETY: of this run's context; nothing moves the packet.
+    // SAFETY: the pointers come from this program's context, and no helper moves the packet.
     let view = unsafe { View::new(ctx.data(), ctx.data_end()) };
-    next(&ctx, view).unwrap_or(xdp_action::XDP_DROP)
+    count_and_recycle_frame(&ctx, view).unwrap_or(xdp_action::XDP_DROP)
 }
 
 #[inline(always)]
-fn next(ctx: &XdpContext, view: View<'_>) -> Option<u32> {
-    let (protocol, ends) = match view.load::<u16>(12)? {
+fn count_and_recycle_frame(ctx: &XdpContext, view: View<'_>) -> Option<u32> {
+    let (protocol_offset, offsets) = match view.load::<u16>(12)? {
         IPV4 => (23, [26, 30, 34]),
         IPV6 => (20, [34, 50, 54]),
         _ => return None,
     };
-    match view.load::<u8>(protocol)? {
+    match view.load::<u8>(protocol_offset)? {
         TCP => {
             let arrived = ARRIVED.get_ptr_mut(0)?;
-            // SAFETY: this CPU's own; nothing interrupts a program with itself.
+            // SAFETY: the value is per-CPU, and the program does not preempt itself.
             unsafe { *arrived += 1 };
-            take(view, ends)?;
+            capture_frame(view, offsets)?;
         }
-        // The benchmark's own datagrams, which become the first frames.
+        // The benchmark sends UDP datagrams to seed the loop with its first frames.
         UDP => {}
         _ => return None,
     }
-    let left = LEFT.get_ptr_mut(0)?;
+    let remaining = LEFT.get_ptr_mut(0)?;
     // SAFETY: the benchmark runs on one CPU.
-    let left = unsafe { &mut *left };
-    if *left == 0 {
+    let remaining = unsafe { &mut *remaining };
+    if *remaining == 0 {
         return None;
     }
-    if *left % STEP == 0 {
+    if *remaining % FRAMES_PER_TIMESTAMP == 0 {
         let times = TIMES.get_ptr_mut(0)?;
-        let step = (*left / STEP) as usize & (STEPS - 1);
-        // SAFETY: as above; and a helper without arguments.
+        let step = (*remaining / FRAMES_PER_TIMESTAMP) as usize & (MAX_TIMESTAMPS - 1);
+        // SAFETY: the benchmark runs on one CPU, and the helper takes no arguments.
         unsafe { (*times)[step] = bpf_ktime_get_ns() };
     }
-    *left -= 1;
-    generate(view)?;
-    let entry = *ENTRY.get(0)?;
-    if ctx.ingress_ifindex() == entry as usize {
+    *remaining -= 1;
+    generate_frame(view)?;
+    let entry_ifindex = *ENTRY.get(0)?;
+    if ctx.ingress_ifindex() == entry_ifindex as usize {
         return Some(xdp_action::XDP_TX);
     }
-    // SAFETY: a helper that reads its arguments only.
-    Some(unsafe { bpf_redirect(entry, 0) } as u32)
+    // SAFETY: the helper takes only integers.
+    Some(unsafe { bpf_redirect(entry_ifindex, 0) } as u32)
 }
 
-/// Takes a frame down, where that is wanted. The offsets are those of the last bytes of source
-/// and destination address, and of the TCP header.
+/// Records the frame's addresses and client port if `WATCH` asks for it. The offsets are those of
+/// the last four bytes of the source and destination addresses, and of the TCP header.
 #[inline(always)]
-fn take(view: View<'_>, [source, destination, tcp]: [usize; 3]) -> Option<()> {
+fn capture_frame(view: View<'_>, [source, destination, tcp]: [usize; 3]) -> Option<()> {
     let watch = WATCH.get_ptr_mut(0)?;
-    // SAFETY: the benchmark runs on one CPU, and writes between runs.
+    // SAFETY: the benchmark runs on one CPU, and userspace writes the value only between runs.
     let watch = unsafe { &mut *watch };
-    let place = match watch.what {
-        Watch::EACH => SEEN.get_ptr_mut(watch.place())?,
-        Watch::LAST => LAST.get_ptr_mut(0)?,
+    let entry = match watch.mode {
+        CaptureConfig::ALL_FRAMES => SEEN.get_ptr_mut(watch.next_capture_index())?,
+        CaptureConfig::LAST_FRAME => LAST.get_ptr_mut(0)?,
         _ => return Some(()),
     };
-    let seen = Seen {
+    let seen = CapturedFrame {
         source: view.load(source)?,
         destination: view.load(destination)?,
-        port: view.load(tcp + 2 * (watch.replies as usize & 1))?,
-        there: 1,
+        port: view.load(tcp + 2 * (watch.frames_are_replies as usize & 1))?,
+        valid: 1,
     };
-    // SAFETY: as above.
-    unsafe { *place = seen };
-    watch.taken = watch.taken.wrapping_add(1);
+    // SAFETY: the benchmark runs on one CPU.
+    unsafe { *entry = seen };
+    watch.frames_captured = watch.frames_captured.wrapping_add(1);
     Some(())
 }
 
 #[inline(always)]
-fn generate(view: View<'_>) -> Option<()> {
+fn generate_frame(view: View<'_>) -> Option<()> {
     let plan = PLAN.get_ptr_mut(0)?;
-    // SAFETY: the benchmark runs on one CPU, and writes the plan between runs.
+    // SAFETY: the benchmark runs on one CPU, and userspace writes the plan only between runs.
     let plan = unsafe { &mut *plan };
-    let number = if plan.order == Plan::RANDOM {
-        // SAFETY: a helper without arguments.
+    let flow_number = if plan.flow_order == GeneratorConfig::RANDOM {
+        // SAFETY: the helper takes no arguments.
         unsafe { bpf_get_prandom_u32() }
     } else {
-        plan.made = plan.made.wrapping_add(1);
-        plan.made.wrapping_sub(1)
-    } & plan.mask;
-    let (source, destination, port) = if plan.order == Plan::REPLIES {
-        let seen = SEEN.get(number)?;
+        plan.frames_generated = plan.frames_generated.wrapping_add(1);
+        plan.frames_generated.wrapping_sub(1)
+    } & plan.flow_mask;
+    let (source, destination, port) = if plan.flow_order == GeneratorConfig::REPLIES {
+        let seen = SEEN.get(flow_number)?;
         (seen.destination, seen.source, seen.port)
     } else {
-        let (source, destination, port) = plan.ends(number);
+        let (source, destination, port) = plan.flow_endpoints(flow_number);
         (source.to_be(), destination.to_be(), port.to_be())
     };
     for (index, word) in plan.template.iter().enumerate() {
-        if 4 * index as u32 >= plan.len {
+        if 4 * index as u32 >= plan.template_len {
             break;
         }
         if !view.store(4 * index, *word) {
             return None;
         }
     }
-    let addresses = halves(source) + halves(destination);
-    if plan.ip_checksum != 0 && !view.store(at(plan.ip_checksum), folded(plan.ip_sum + addresses)) {
+    let addresses = sum_16_bit_halves(source) + sum_16_bit_halves(destination);
+    if plan.ip_checksum_offset != 0
+        && !view.store(
+            bounded_offset(plan.ip_checksum_offset),
+            fold_checksum(plan.ip_partial_sum + addresses),
+        )
+    {
         return None;
     }
-    let tcp = folded(plan.tcp_sum + addresses + u32::from(port));
-    let written = view.store(at(plan.source), source)
-        && view.store(at(plan.destination), destination)
-        && view.store(at(plan.port), port)
-        && view.store(at(plan.tcp_checksum), tcp);
+    let tcp = fold_checksum(plan.tcp_partial_sum + addresses + u32::from(port));
+    let written = view.store(bounded_offset(plan.source_offset), source)
+        && view.store(bounded_offset(plan.destination_offset), destination)
+        && view.store(bounded_offset(plan.port_offset), port)
+        && view.store(bounded_offset(plan.tcp_checksum_offset), tcp);
     written.then_some(())
 }
 
-/// An offset that the verifier knows to be small.
+/// Masks a packet offset to 7 bits so that the verifier can prove that it is bounded.
 #[inline(always)]
-fn at(offset: u32) -> usize {
+fn bounded_offset(offset: u32) -> usize {
     offset as usize & 0x7f
 }
 
 #[inline(always)]
-fn halves(word: u32) -> u32 {
+fn sum_16_bit_halves(word: u32) -> u32 {
     (word & 0xffff) + (word >> 16)
 }
 
-/// The checksum field of a sum of 16-bit words (RFC 1071).
+/// Folds a sum of 16-bit words into an Internet checksum (RFC 1071).
 #[inline(always)]
-fn folded(sum: u32) -> u16 {
-    !(halves(halves(sum)) as u16)
+fn fold_checksum(sum: u32) -> u16 {
+    !(sum_16_bit_halves(sum_16_bit_halves(sum)) as u16)
 }
 
 #[cfg(not(test))]

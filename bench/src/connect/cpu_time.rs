@@ -1,8 +1,9 @@
-//! Processor time of all that takes part in a request: client, pods, proxy, and the kernel's
-//! threads for what comes off the wire.
+//! Measures the CPU time of everything involved in a request: client, pods, proxy, and the
+//! `ksoftirqd` threads that process received packets.
 //!
-//! Most of the kernel's work for a packet is done, and counted, in the process that sends it.
-//! Rates suffer from whatever else the machine does; this does so far less.
+//! The kernel does most of a packet's work in the context of the sending process and charges it to
+//! that process. CPU time is far less sensitive to other load on the machine than request rates
+//! are.
 
 use std::fs;
 use std::time::Duration;
@@ -13,59 +14,64 @@ use nix::sys::time::TimeVal;
 use nix::time::{clock_getcpuclockid, clock_gettime};
 use nix::unistd::Pid;
 
-/// Where the counting of one turn began.
-pub(super) struct Meter {
-    servers: Vec<u32>,
-    began: Duration,
+/// Measures the CPU time that the servers and the client use during one wrk run.
+pub(super) struct CpuMeter {
+    server_pids: Vec<u32>,
+    cpu_time_at_start: Duration,
 }
 
-// === impl Meter ===
+// === impl CpuMeter ===
 
-impl Meter {
-    /// Begins to count, with these processes as the servers.
-    pub(super) fn start(servers: Vec<u32>) -> anyhow::Result<Self> {
-        let mut servers = servers;
-        servers.extend(kernel_threads()?);
-        let began = used(&servers)?;
-        Ok(Self { servers, began })
+impl CpuMeter {
+    /// Starts measuring the CPU time of the given server processes and of the `ksoftirqd` threads.
+    pub(super) fn start(server_pids: Vec<u32>) -> anyhow::Result<Self> {
+        let mut server_pids = server_pids;
+        server_pids.extend(ksoftirqd_pids()?);
+        let cpu_time_at_start = total_cpu_time(&server_pids)?;
+        Ok(Self {
+            server_pids,
+            cpu_time_at_start,
+        })
     }
 
-    /// What was used since. The client has to have ended by now.
+    /// Returns the CPU time used since `start`. The client process must have exited, or its time is
+    /// not counted.
     pub(super) fn stop(self) -> anyhow::Result<Duration> {
-        Ok(used(&self.servers)?.saturating_sub(self.began))
+        Ok(total_cpu_time(&self.server_pids)?.saturating_sub(self.cpu_time_at_start))
     }
 }
 
-/// Processor time that these processes, with threads of theirs that have ended, and all children
-/// that have ended have used so far.
-fn used(servers: &[u32]) -> anyhow::Result<Duration> {
+/// Returns the total CPU time used so far by the given processes, including their exited threads,
+/// and by all exited children of this process.
+fn total_cpu_time(server_pids: &[u32]) -> anyhow::Result<Duration> {
     let children = getrusage(UsageWho::RUSAGE_CHILDREN)?;
-    let mut sum = time(children.user_time()) + time(children.system_time());
-    for server in servers {
-        let pid = Pid::from_raw((*server).try_into().context("a process id")?);
-        let used = clock_getcpuclockid(pid)
+    let mut sum =
+        timeval_to_duration(children.user_time()) + timeval_to_duration(children.system_time());
+    for server_pid in server_pids {
+        let pid = Pid::from_raw((*server_pid).try_into().context("invalid process ID")?);
+        let cpu_time = clock_getcpuclockid(pid)
             .and_then(clock_gettime)
-            .with_context(|| format!("process {server}: its processor time"))?;
-        sum += Duration::from(used);
+            .with_context(|| format!("process {server_pid}: cannot read its CPU time"))?;
+        sum += Duration::from(cpu_time);
     }
     Ok(sum)
 }
 
-fn time(value: TimeVal) -> Duration {
+fn timeval_to_duration(value: TimeVal) -> Duration {
     let seconds = Duration::from_secs(value.tv_sec().unsigned_abs());
     seconds + Duration::from_micros(value.tv_usec().unsigned_abs())
 }
 
-/// `ksoftirqd`, one a core.
-fn kernel_threads() -> anyhow::Result<Vec<u32>> {
+/// Returns the PIDs of the `ksoftirqd` threads, one per core.
+fn ksoftirqd_pids() -> anyhow::Result<Vec<u32>> {
     let mut threads = Vec::new();
     for entry in fs::read_dir("/proc").context("/proc")? {
         let entry = entry.context("/proc")?;
-        // Whoever ends meanwhile is none of them.
-        let called = fs::read_to_string(entry.path().join("comm")).unwrap_or_default();
-        if called.starts_with("ksoftirqd/") {
+        // A process that exits during the scan is not `ksoftirqd`, so read errors are ignored.
+        let command_name = fs::read_to_string(entry.path().join("comm")).unwrap_or_default();
+        if command_name.starts_with("ksoftirqd/") {
             let pid = entry.file_name().to_string_lossy().parse();
-            threads.push(pid.context("a process id")?);
+            threads.push(pid.context("invalid process ID")?);
         }
     }
     Ok(threads)
@@ -79,8 +85,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_that_works_is_charged_also_for_threads_that_have_ended() {
-        let meter = Meter::start(vec![std::process::id()]).unwrap();
+    fn cpu_time_includes_threads_that_have_exited() {
+        let meter = CpuMeter::start(vec![std::process::id()]).unwrap();
         let work = || {
             let until = Instant::now() + Duration::from_millis(50);
             while Instant::now() < until {
@@ -92,10 +98,10 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_is_not_there_is_named() {
+    fn measuring_an_exited_process_fails_with_its_pid_in_the_error() {
         let mut child = std::process::Command::new("true").spawn().unwrap();
         child.wait().unwrap();
-        let error = Meter::start(vec![child.id()]).err().unwrap();
+        let error = CpuMeter::start(vec![child.id()]).err().unwrap();
         assert!(format!("{error:#}").contains(&format!("process {}", child.id())));
     }
 }

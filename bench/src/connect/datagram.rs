@@ -1,7 +1,8 @@
-//! What the way of a single packet to a pod costs: from the node's uplink to the pod's interface.
+//! Measures the time that a single packet takes from the node's uplink to a local pod's interface.
 //!
-//! A client sends datagrams as fast as it can, and the core that sends one also carries it to the pod.
-//! Datagrams that end at the uplink tell how much of the time is not the node's.
+//! A client sends UDP datagrams as fast as it can, and the sending core also carries each datagram
+//! to the pod. Datagrams dropped at the uplink give the time spent outside the node, which is
+//! subtracted.
 
 use std::{net::SocketAddr, net::UdpSocket, time::Instant};
 
@@ -9,36 +10,46 @@ use anyhow::{Context, Result, ensure};
 use lb_common::{Algorithm, Mode};
 use naru_lab::{NetNs, UPLINK};
 
-use super::{Case, testbed::Site};
+use super::{BenchCase, testbed::Testbed};
 use crate::{
-    kind::Kind,
-    lan::{DATAGRAMS, PORT},
+    kind::CandidateKind,
+    lan::{POD_PORT, UDP_SERVICE_PORT},
     report::{Report, Row},
-    rounds::{self, median, ratio},
+    rounds::{self, median, paired_ratio},
 };
 
-/// In a turn.
-const COUNT: u32 = 200_000;
-/// Where they end at the uplink.
-const DISCARD: u16 = 9;
-/// What the node's part through Naru may be of that without a balancer.
-const BOUND: f64 = 0.6;
+/// Number of datagrams sent per measurement.
+const DATAGRAM_COUNT: u32 = 200_000;
+/// Destination port of the datagrams that are dropped at the uplink.
+const DISCARD_PORT: u16 = 9;
+/// Naru's target: the maximum ratio of its per-packet time in the node to the time of plain kernel
+/// forwarding.
+const MAX_TIME_RATIO: f64 = 0.6;
 
+/// The point at which an nftables rule counts and drops the datagrams.
 #[derive(Clone, Copy, PartialEq)]
-enum End {
+enum DropPoint {
     Uplink,
-    Pod(Kind),
+    Pod(CandidateKind),
 }
 
-/// Measures it in so many rounds.
-pub(super) fn measure(site: &Site, rounds: u32, report: &mut Report) -> Result<()> {
-    let plain = Case {
-        way: Mode::Local,
-        kind: Kind::Kernel,
+/// Measures the uplink-to-pod time with and without Naru, and adds the results to `report`.
+pub(super) fn measure_uplink_to_pod(
+    testbed: &Testbed,
+    rounds: u32,
+    report: &mut Report,
+) -> Result<()> {
+    let baseline = BenchCase {
+        mode: Mode::Local,
+        kind: CandidateKind::KernelForwarding,
     };
-    site.prepare(plain)?;
-    let naru = Kind::Naru(Algorithm::Maglev, Mode::Local);
-    let mut ends = [End::Uplink, End::Pod(Kind::Kernel), End::Pod(naru)];
+    testbed.prepare_case(baseline)?;
+    let naru = CandidateKind::Naru(Algorithm::Maglev, Mode::Local);
+    let mut drop_points = [
+        DropPoint::Uplink,
+        DropPoint::Pod(CandidateKind::KernelForwarding),
+        DropPoint::Pod(naru),
+    ];
     let rules = |port| {
         format!(
             "table netdev datagrams {{
@@ -50,89 +61,116 @@ pub(super) fn measure(site: &Site, rounds: u32, report: &mut Report) -> Result<(
 "
         )
     };
-    let pods = || site.pods_of(&[plain.kind, naru]);
-    site.node(plain.kind)
-        .feed("nft", &["-f", "-"], &rules(DISCARD))?;
+    let pods = || testbed.pod_namespaces(&[baseline.kind, naru]);
+    testbed.node_namespace(baseline.kind).run_with_stdin(
+        "nft",
+        &["-f", "-"],
+        &rules(DISCARD_PORT),
+    )?;
     for pod in pods() {
-        pod.feed("nft", &["-f", "-"], &rules(PORT))?;
+        pod.run_with_stdin("nft", &["-f", "-"], &rules(POD_PORT))?;
     }
     let title = "A datagram's way from the uplink to a pod of this node";
-    let turns = rounds::run(title, rounds, &mut ends, |end| {
-        let (to, sinks) = match *end {
-            End::Uplink => {
-                let shared = site.target(plain)?.ip();
+    let samples = rounds::measure_interleaved(title, rounds, &mut drop_points, |drop_point| {
+        let (to, sinks) = match *drop_point {
+            DropPoint::Uplink => {
+                let shared = testbed.target_address(baseline)?.ip();
                 (
-                    SocketAddr::new(shared, DISCARD),
-                    vec![site.node(plain.kind)],
+                    SocketAddr::new(shared, DISCARD_PORT),
+                    vec![testbed.node_namespace(baseline.kind)],
                 )
             }
-            End::Pod(Kind::Kernel) => (site.target(plain)?, site.pods_of(&[Kind::Kernel])),
-            End::Pod(kind) => {
-                let case = Case { kind, ..plain };
-                let vip = site.target(case)?.ip();
-                (SocketAddr::new(vip, DATAGRAMS), site.pods_of(&[kind]))
+            DropPoint::Pod(CandidateKind::KernelForwarding) => (
+                testbed.target_address(baseline)?,
+                testbed.pod_namespaces(&[CandidateKind::KernelForwarding]),
+            ),
+            DropPoint::Pod(kind) => {
+                let case = BenchCase { kind, ..baseline };
+                let vip = testbed.target_address(case)?.ip();
+                (
+                    SocketAddr::new(vip, UDP_SERVICE_PORT),
+                    testbed.pod_namespaces(&[kind]),
+                )
             }
         };
-        let before = arrived(&sinks)?;
-        let time = site.client().enter(|| send(to))??;
-        let arrived = arrived(&sinks)? - before;
+        let before = count_received_datagrams(&sinks)?;
+        let time = testbed
+            .client_namespace()
+            .run_inside(|| time_datagram_sends(to))??;
+        let arrived = count_received_datagrams(&sinks)? - before;
         ensure!(
-            arrived >= u64::from(COUNT) * 99 / 100,
-            "{arrived} of {COUNT} datagrams to {to} arrived"
+            arrived >= u64::from(DATAGRAM_COUNT) * 99 / 100,
+            "{arrived} of {DATAGRAM_COUNT} datagrams to {to} arrived"
         );
         Ok(time)
     });
-    for namespace in pods().into_iter().chain([site.node(plain.kind)]) {
+    for namespace in pods()
+        .into_iter()
+        .chain([testbed.node_namespace(baseline.kind)])
+    {
         namespace.run("nft", &["delete", "table", "netdev", "datagrams"])?;
     }
-    let [outside, forwarded, balanced] = &turns[..] else {
+    let [outside, forwarded, balanced] = &samples[..] else {
         return Ok(());
     };
-    let ways = |turns: &[f64]| -> Vec<f64> {
-        let rounds = turns.iter().zip(outside);
-        rounds.map(|(all, outside)| all - outside).collect()
+    let subtract_outside = |samples: &[f64]| -> Vec<f64> {
+        let rounds = samples.iter().zip(outside);
+        rounds.map(|(total, outside)| total - outside).collect()
     };
-    let (forwarded, balanced) = (ways(forwarded), ways(balanced));
-    for (kind, own) in [(Kind::Kernel, &forwarded), (naru, &balanced)] {
-        let Some(it) = ratio(own, &forwarded) else {
+    let (forwarded, balanced) = (subtract_outside(forwarded), subtract_outside(balanced));
+    for (kind, times) in [
+        (CandidateKind::KernelForwarding, &forwarded),
+        (naru, &balanced),
+    ] {
+        let Some(ratio) = paired_ratio(times, &forwarded) else {
             continue;
         };
-        let told = format!("{:.2} ({:.2}–{:.2})", it.middle, it.low, it.high);
-        let row = Row::new(title, kind.name()).column("ns", "ns", median(own).round());
-        report.rows.push(row.cell("× no balancer", &told));
+        let ratio_text = format!(
+            "{:.2} ({:.2}–{:.2})",
+            ratio.median, ratio.interval_low, ratio.interval_high
+        );
+        let row = Row::new(title, kind.name()).with_number("ns", "ns", median(times).round());
+        report
+            .rows
+            .push(row.with_cell("× no balancer", &ratio_text));
         if kind == naru {
-            let what = format!("{}: {told} × no balancer, wanted {BOUND}", kind.name());
-            report.bounds.push((what, it.middle <= BOUND));
+            let description = format!(
+                "{}: {ratio_text} × no balancer, target at most {MAX_TIME_RATIO}",
+                kind.name()
+            );
+            report
+                .target_checks
+                .push((description, ratio.median <= MAX_TIME_RATIO));
         }
     }
     Ok(())
 }
 
-/// The nanoseconds that each datagram takes.
-fn send(to: SocketAddr) -> Result<f64> {
-    let socket = UdpSocket::bind("0.0.0.0:0").context("a socket")?;
+/// Sends `DATAGRAM_COUNT` datagrams to `to`. Returns the mean time per datagram in nanoseconds.
+fn time_datagram_sends(to: SocketAddr) -> Result<f64> {
+    let socket = UdpSocket::bind("0.0.0.0:0").context("binding a UDP socket")?;
     socket.connect(to)?;
-    // What is learnt of a flow comes with its first datagrams.
+    // A warm-up comes first, because a flow's first datagrams populate the caches.
     let send = |count: u32| -> Result<()> {
         for _ in 0..count {
-            socket.send(&[0]).context("a datagram")?;
+            socket.send(&[0]).context("sending a datagram")?;
         }
         Ok(())
     };
-    send(COUNT / 100)?;
-    let began = Instant::now();
-    send(COUNT)?;
-    Ok(began.elapsed().as_nanos() as f64 / f64::from(COUNT))
+    send(DATAGRAM_COUNT / 100)?;
+    let start = Instant::now();
+    send(DATAGRAM_COUNT)?;
+    Ok(start.elapsed().as_nanos() as f64 / f64::from(DATAGRAM_COUNT))
 }
 
-/// How many datagrams have ended there.
-fn arrived(sinks: &[&NetNs]) -> Result<u64> {
+/// Returns the number of datagrams that the nftables rules in these namespaces have counted.
+fn count_received_datagrams(sinks: &[&NetNs]) -> Result<u64> {
     let mut sum = 0;
     for sink in sinks {
         let rules = sink.run("nft", &["list", "table", "netdev", "datagrams"])?;
         let count = rules.split_once("counter packets ");
         let count = count.and_then(|(_, rest)| rest.split_whitespace().next()?.parse::<u64>().ok());
-        sum += count.context("nft tells no number of packets")?;
+        sum += count.context("nft's output has no packet counter")?;
     }
     Ok(sum)
 }

@@ -1,4 +1,4 @@
-//! `connect`: whole connections and requests a second, through real sockets.
+//! The `connect` benchmark: connections and HTTP requests per second, through real sockets.
 
 mod cpu_time;
 mod datagram;
@@ -10,229 +10,304 @@ use lb_common::Mode;
 use naru_lab::BULK_BYTES;
 
 use self::{
-    cpu_time::Meter,
-    testbed::Site,
-    wrk::{Sample, Use},
+    cpu_time::CpuMeter,
+    testbed::Testbed,
+    wrk::{Workload, WrkResult},
 };
 use crate::{
-    args::Connect,
-    kind::{Kind, is_wanted},
+    args::ConnectArgs,
+    kind::{CandidateKind, matches_only_filters},
     plot::{Bar, Chart},
     report::{Report, Row},
-    rounds::{self, Ratio, median, ratio},
+    rounds::{self, Ratio, median, paired_ratio},
 };
 
-/// One way to use connections.
-struct Series {
-    how: Use,
-    /// Whether the nodes have Flannel's rules: from then on they keep them.
-    masquerades: bool,
+/// A workload and node setup that all candidates are measured with, and its performance target.
+struct Scenario {
+    workload: Workload,
+    /// Whether the nodes have Flannel's masquerade rules. Once installed, the rules stay for all
+    /// later scenarios.
+    has_flannel_rules: bool,
     title: &'static str,
-    /// What Naru is to reach of the rate without a balancer.
-    bound: f64,
-    picture: Option<&'static str>,
+    /// Naru's target: the minimum ratio of its request rate to the rate without a load balancer.
+    min_rate_ratio: f64,
+    chart_file: Option<&'static str>,
 }
 
-const SERIES: [Series; 4] = [
-    Series {
-        how: Use::KeepAlive,
-        masquerades: false,
+const SCENARIOS: [Scenario; 4] = [
+    Scenario {
+        workload: Workload::KeepAlive,
+        has_flannel_rules: false,
         title: "Requests over keep-alive connections",
-        bound: 1.05,
-        picture: Some("connect-keep-alive.svg"),
+        min_rate_ratio: 1.05,
+        chart_file: Some("connect-keep-alive.svg"),
     },
-    Series {
-        how: Use::Once,
-        masquerades: false,
+    Scenario {
+        workload: Workload::ConnectionPerRequest,
+        has_flannel_rules: false,
         title: "Requests over one connection each",
-        bound: 0.95,
-        picture: Some("connect-connection.svg"),
+        min_rate_ratio: 0.95,
+        chart_file: Some("connect-connection.svg"),
     },
-    Series {
-        how: Use::Bulk,
-        masquerades: false,
+    Scenario {
+        workload: Workload::BulkDownload,
+        has_flannel_rules: false,
         title: "Answers of 4 MiB",
-        bound: 1.0,
-        picture: None,
+        min_rate_ratio: 1.0,
+        chart_file: None,
     },
-    Series {
-        how: Use::KeepAlive,
-        masquerades: true,
+    Scenario {
+        workload: Workload::KeepAlive,
+        has_flannel_rules: true,
         title: "Requests over keep-alive connections, on nodes with Flannel's rules",
-        bound: 1.2,
-        picture: None,
+        min_rate_ratio: 1.2,
+        chart_file: None,
     },
 ];
 
-/// Pods of a service.
-const PODS: usize = 2;
+/// Number of backend pods per service.
+const PODS_PER_SERVICE: usize = 2;
 
-/// Who carries packets, and where the pods are.
+/// A candidate together with the forwarding mode, which determines where the backend pods run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Case {
-    way: Mode,
-    kind: Kind,
+struct BenchCase {
+    mode: Mode,
+    kind: CandidateKind,
 }
 
-/// What one case measured in one round.
-struct Turn {
-    sample: Sample,
-    /// Processor time of a request, µs.
-    cost: f64,
+/// The measurements of one case in one round.
+struct RoundResult {
+    wrk_result: WrkResult,
+    /// CPU time per request, in microseconds.
+    cpu_us_per_request: f64,
 }
 
-/// Lets all candidates take turns over each way to the pods.
-pub(crate) fn run(args: &Connect) -> Result<Report> {
-    let ways = [Mode::Local, Mode::Nat, Mode::Dsr].map(|way| cases(args, way));
+/// Runs the `connect` benchmark: measures every selected candidate in each scenario and forwarding
+/// mode.
+pub(crate) fn run_benchmark(args: &ConnectArgs) -> Result<Report> {
+    let cases_by_mode = [Mode::Local, Mode::Nat, Mode::Dsr].map(|mode| select_cases(args, mode));
     ensure!(
-        ways.iter().any(|it| !it.is_empty()),
-        "no candidate has such a name"
+        cases_by_mode.iter().any(|cases| !cases.is_empty()),
+        "no candidate matches --only"
     );
     println!("building the LAN, a node for each balancer …");
-    let site = Site::build(&crate::naru()?, PODS)?;
-    for &case in ways.iter().flatten() {
-        site.prepare(case)?;
-        site.wait(case)?;
+    let testbed = Testbed::build(&crate::naru_binary_path()?, PODS_PER_SERVICE)?;
+    for &case in cases_by_mode.iter().flatten() {
+        testbed.prepare_case(case)?;
+        testbed.wait_until_serving(case)?;
     }
     let mut report = Report::default();
-    if ways[0].iter().any(|it| matches!(it.kind, Kind::Naru(..))) {
-        datagram::measure(&site, args.rounds, &mut report)?;
+    if cases_by_mode[0]
+        .iter()
+        .any(|case| matches!(case.kind, CandidateKind::Naru(..)))
+    {
+        datagram::measure_uplink_to_pod(&testbed, args.rounds, &mut report)?;
     }
-    for series in SERIES {
-        if series.masquerades {
-            site.masquerade()?;
+    for scenario in SCENARIOS {
+        if scenario.has_flannel_rules {
+            testbed.install_flannel_rules()?;
         }
         let mut bars = Vec::new();
-        for mut cases in ways.iter().filter(|it| !it.is_empty()).cloned() {
-            if series.masquerades {
-                cases.retain(|it| it.way == Mode::Local && series.compares(it.kind));
+        for mut cases in cases_by_mode
+            .iter()
+            .filter(|cases| !cases.is_empty())
+            .cloned()
+        {
+            if scenario.has_flannel_rules {
+                cases.retain(|case| {
+                    case.mode == Mode::Local && scenario.runs_with_flannel_rules(case.kind)
+                });
             }
             let Some(first) = cases.first() else { continue };
-            let title = format!("{}: {}", series.title, words(first.way));
-            let turns = rounds::run(&title, args.rounds, &mut cases, |case| {
-                let turn = take_turn(args, &site, *case, series.how);
-                turn.with_context(|| case.kind.name())
+            let title = format!("{}: {}", scenario.title, describe_mode(first.mode));
+            let results = rounds::measure_interleaved(&title, args.rounds, &mut cases, |case| {
+                let result = measure_case(args, &testbed, *case, scenario.workload);
+                result.with_context(|| case.kind.name())
             });
-            bars.extend(rows(&mut report, &title, &series, &cases, &turns));
+            bars.extend(add_result_rows(
+                &mut report,
+                &title,
+                &scenario,
+                &cases,
+                &results,
+            ));
         }
         let chart = Chart {
-            title: series.title,
-            axis: "a second, against no balancer over the same way",
-            bound: Some(series.bound),
+            title: scenario.title,
+            axis_label: "request rate relative to no load balancer on the same path",
+            target_line: Some(scenario.min_rate_ratio),
             bars: &bars,
             ..Chart::default()
         };
-        if let Some(picture) = series.picture {
-            report.draw(picture, &chart)?;
+        if let Some(picture) = scenario.chart_file {
+            report.add_chart(picture, &chart)?;
         }
     }
-    site.teardown()?;
+    testbed.teardown()?;
     Ok(report)
 }
 
-/// Who takes part over a way: first what the others are compared with. Nobody where no other is
-/// wanted.
-fn cases(args: &Connect, way: Mode) -> Vec<Case> {
-    let mut kinds = vec![Kind::KernelXdp];
-    if way != Mode::Dsr {
-        // Nobody else answers past the balancer.
-        kinds.extend([Kind::Nftables, Kind::Haproxy]);
+/// Returns the cases to measure in a forwarding mode, starting with the baseline. Returns none if
+/// `--only` selects no candidate in that mode.
+fn select_cases(args: &ConnectArgs, mode: Mode) -> Vec<BenchCase> {
+    let mut kinds = vec![CandidateKind::KernelWithXdpPass];
+    if mode != Mode::Dsr {
+        // Only Naru supports DSR.
+        kinds.extend([CandidateKind::Nftables, CandidateKind::Haproxy]);
     }
-    kinds.extend(Kind::naru(&[way]));
-    kinds.retain(|it| is_wanted(&args.common.only, &format!("{} {way}", it.name())));
+    kinds.extend(CandidateKind::naru_variants(&[mode]));
+    kinds
+        .retain(|kind| matches_only_filters(&args.common.only, &format!("{} {mode}", kind.name())));
     if !kinds.is_empty() {
-        kinds.insert(0, Kind::Kernel);
+        kinds.insert(0, CandidateKind::KernelForwarding);
     }
-    kinds.into_iter().map(|kind| Case { way, kind }).collect()
+    kinds
+        .into_iter()
+        .map(|kind| BenchCase { mode, kind })
+        .collect()
 }
 
-fn words(way: Mode) -> &'static str {
-    match way {
+fn describe_mode(mode: Mode) -> &'static str {
+    match mode {
         Mode::Local => "pods on the balancer's node",
         Mode::Nat => "pods on another node, answers through the balancer",
         Mode::Dsr => "pods on another node, answers straight to the client",
     }
 }
 
-impl Series {
-    /// Whether nodes with these rules have such a balancer.
-    fn compares(&self, kind: Kind) -> bool {
-        matches!(kind, Kind::Kernel | Kind::Nftables | Kind::Naru(..))
+impl Scenario {
+    /// Returns whether `kind` is measured in the scenario with Flannel's rules.
+    fn runs_with_flannel_rules(&self, kind: CandidateKind) -> bool {
+        matches!(
+            kind,
+            CandidateKind::KernelForwarding | CandidateKind::Nftables | CandidateKind::Naru(..)
+        )
     }
 }
 
-fn take_turn(args: &Connect, site: &Site, case: Case, how: Use) -> Result<Turn> {
-    site.prepare(case)?;
-    let script = site.dir().join("wrk.lua");
-    let target = site.target(case)?;
-    let meter = Meter::start(site.servers())?;
-    let sample = wrk::run(site.client(), target, how, args, &script)?;
-    let used = meter.stop()?.as_secs_f64() * 1e6;
-    Ok(Turn {
-        sample,
-        cost: used / sample.requests,
+fn measure_case(
+    args: &ConnectArgs,
+    testbed: &Testbed,
+    case: BenchCase,
+    workload: Workload,
+) -> Result<RoundResult> {
+    testbed.prepare_case(case)?;
+    let script = testbed.work_dir().join("wrk.lua");
+    let target = testbed.target_address(case)?;
+    let meter = CpuMeter::start(testbed.server_pids())?;
+    let wrk_result = wrk::run_load(testbed.client_namespace(), target, workload, args, &script)?;
+    let cpu_us = meter.stop()?.as_secs_f64() * 1e6;
+    Ok(RoundResult {
+        wrk_result,
+        cpu_us_per_request: cpu_us / wrk_result.requests,
     })
 }
 
-/// The rows and bounds of one table, and the same as bars.
-fn rows(
+/// Adds the rows and target checks of one table to the report. Returns the rate ratios as chart
+/// bars.
+fn add_result_rows(
     report: &mut Report,
     title: &str,
-    series: &Series,
-    cases: &[Case],
-    turns: &[Vec<Turn>],
+    scenario: &Scenario,
+    cases: &[BenchCase],
+    results: &[Vec<RoundResult>],
 ) -> Vec<Bar> {
-    let values =
-        |turns: &[Turn], field: fn(&Turn) -> f64| turns.iter().map(field).collect::<Vec<_>>();
-    let to = |own: &[Turn], kind, field| {
-        let index = cases.iter().position(|it| it.kind == kind)?;
-        ratio(&values(own, field), &values(&turns[index], field))
+    let values = |results: &[RoundResult], field: fn(&RoundResult) -> f64| {
+        results.iter().map(field).collect::<Vec<_>>()
     };
-    let rate = |it: &Turn| it.sample.rate;
-    let told = |it: Ratio| format!("{:.2} ({:.2}–{:.2})", it.middle, it.low, it.high);
+    let ratio_to = |case_results: &[RoundResult], kind, field| {
+        let index = cases.iter().position(|case| case.kind == kind)?;
+        paired_ratio(
+            &values(case_results, field),
+            &values(&results[index], field),
+        )
+    };
+    let rate = |result: &RoundResult| result.wrk_result.requests_per_second;
+    let format_ratio = |ratio: Ratio| {
+        format!(
+            "{:.2} ({:.2}–{:.2})",
+            ratio.median, ratio.interval_low, ratio.interval_high
+        )
+    };
     let mut bars = Vec::new();
-    for (case, own) in cases.iter().zip(turns).filter(|(_, own)| !own.is_empty()) {
-        let middle = |field| median(&values(own, field));
+    for (case, case_results) in cases
+        .iter()
+        .zip(results)
+        .filter(|(_, case_results)| !case_results.is_empty())
+    {
+        let median_of = |field| median(&values(case_results, field));
         let name = case.kind.name();
         let row = Row::new(title, &name);
-        let row = match series.how {
-            Use::Bulk => {
-                let gigabits = middle(rate) * BULK_BYTES as f64 * 8.0 / 1e9;
-                row.column("Gbit/s", "gigabits_per_second", gigabits)
+        let row = match scenario.workload {
+            Workload::BulkDownload => {
+                let gigabits = median_of(rate) * BULK_BYTES as f64 * 8.0 / 1e9;
+                row.with_number("Gbit/s", "gigabits_per_second", gigabits)
             }
-            _ => row.column("requests/s", "requests_per_second", middle(rate).round()),
+            _ => row.with_number("requests/s", "requests_per_second", median_of(rate).round()),
         };
         let mut row = row
-            .column("p50, ms", "p50_ms", middle(|it| it.sample.p50 / 1e3))
-            .column("p99, ms", "p99_ms", middle(|it| it.sample.p99 / 1e3));
-        if let Some(it) = to(own, Kind::Kernel, rate) {
+            .with_number(
+                "p50, ms",
+                "p50_ms",
+                median_of(|result| result.wrk_result.p50_latency_us / 1e3),
+            )
+            .with_number(
+                "p99, ms",
+                "p99_ms",
+                median_of(|result| result.wrk_result.p99_latency_us / 1e3),
+            );
+        if let Some(ratio) = ratio_to(case_results, CandidateKind::KernelForwarding, rate) {
             row = row
-                .cell("× no balancer", told(it))
-                .with("ratio", it.middle)
-                .with("ratio_low", it.low)
-                .with("ratio_high", it.high);
-            let label = format!("{name}, {}", case.way);
-            bars.push(Bar::new(label, it.middle, it.low, it.high));
+                .with_cell("× no balancer", format_ratio(ratio))
+                .with_json_value("ratio", ratio.median)
+                .with_json_value("ratio_low", ratio.interval_low)
+                .with_json_value("ratio_high", ratio.interval_high);
+            let label = format!("{name}, {}", case.mode);
+            bars.push(Bar::new(
+                label,
+                ratio.median,
+                ratio.interval_low,
+                ratio.interval_high,
+            ));
             if name.starts_with("naru") {
-                let what = format!("{name}, {title}: {} × no balancer", told(it));
-                let what = format!("{what}, wanted {}", series.bound);
-                report.bounds.push((what, it.middle >= series.bound));
+                let description = format!("{name}, {title}: {} × no balancer", format_ratio(ratio));
+                let description =
+                    format!("{description}, target at least {}", scenario.min_rate_ratio);
+                report
+                    .target_checks
+                    .push((description, ratio.median >= scenario.min_rate_ratio));
             }
         }
-        row = row.column("CPU, µs", "cpu_us", middle(|it| it.cost));
-        if let Some(it) = to(own, Kind::Kernel, |it| it.cost) {
-            row = row.cell("× its CPU", told(it)).with("cpu_ratio", it.middle);
+        row = row.with_number(
+            "CPU, µs",
+            "cpu_us",
+            median_of(|result| result.cpu_us_per_request),
+        );
+        if let Some(ratio) = ratio_to(case_results, CandidateKind::KernelForwarding, |result| {
+            result.cpu_us_per_request
+        }) {
+            row = row
+                .with_cell("× its CPU", format_ratio(ratio))
+                .with_json_value("cpu_ratio", ratio.median);
         }
-        let errors = own.iter().map(|it| it.sample.errors).sum::<u64>();
+        let errors = case_results
+            .iter()
+            .map(|result| result.wrk_result.errors)
+            .sum::<u64>();
         report
             .rows
-            .push(row.column("errors", "errors", errors as f64));
-        for rival in [Kind::Nftables, Kind::Haproxy] {
-            let ratio = to(own, rival, rate)
-                .filter(|_| series.how == Use::Once && name.starts_with("naru"));
-            if let Some(it) = ratio {
-                let what = format!("{name}, new connections: {} × {}", told(it), rival.name());
-                report.bounds.push((what, it.middle > 1.0));
+            .push(row.with_number("errors", "errors", errors as f64));
+        for competitor in [CandidateKind::Nftables, CandidateKind::Haproxy] {
+            let ratio = ratio_to(case_results, competitor, rate).filter(|_| {
+                scenario.workload == Workload::ConnectionPerRequest && name.starts_with("naru")
+            });
+            if let Some(ratio) = ratio {
+                let description = format!(
+                    "{name}, new connections: {} × {}",
+                    format_ratio(ratio),
+                    competitor.name()
+                );
+                report.target_checks.push((description, ratio.median > 1.0));
             }
         }
     }

@@ -1,14 +1,14 @@
-//! The LAN on which candidates take turns.
+//! The lab LAN of the `connect` benchmark.
 //!
-//! Each balancer has a node of its own, so that the rules and programs of one are not in the
-//! way of another; whoever is not asked has nothing to do. All uplinks have the same offloads.
+//! Each load balancer has its own node, so that its rules and programs do not affect the others. A
+//! node is idle unless its candidate is being measured. All uplinks have the same offload settings.
 //!
-//! | node | does |
+//! | node | role |
 //! |---|---|
-//! | `plain`, `passing` | forwards; `passing` with an empty XDP program on its uplink |
-//! | `nftables`, `haproxy`, `naru` | balance |
-//! | `far` | has the pods of another node |
-//! | `far-naru` | likewise, and runs Naru, which hands over to it |
+//! | `plain`, `passing` | kernel forwarding; `passing` has a pass-all XDP program on its uplink |
+//! | `nftables`, `haproxy`, `naru` | load balancers |
+//! | `far` | hosts remote pods |
+//! | `far-naru` | hosts remote pods, and runs Naru to receive DSR traffic |
 
 use std::{
     fs,
@@ -21,24 +21,31 @@ use anyhow::{Context, Result, ensure};
 use lb_common::{Algorithm, Mode};
 use naru_lab::{Agent, Lab, Manifests, NetNs, Process, Protocol, ServiceSpec, UPLINK};
 
-use super::Case;
+use super::BenchCase;
 use crate::{
-    kind::Kind,
+    kind::CandidateKind,
     kubeproxy::{self, Service},
-    lan::{self, DATAGRAMS, FAR, FAR_NARU, NARU, PORT},
+    lan::{self, NARU_NODE, POD_PORT, REMOTE_DSR_NODE, REMOTE_NODE, UDP_SERVICE_PORT},
 };
 
 const NODES: [&str; 7] = [
-    "plain", "passing", "nftables", "haproxy", NARU, FAR, FAR_NARU,
+    "plain",
+    "passing",
+    "nftables",
+    "haproxy",
+    NARU_NODE,
+    REMOTE_NODE,
+    REMOTE_DSR_NODE,
 ];
 const HAPROXY_LOG: &str = "haproxy.log";
-/// The port of the other balancers' services whose pods are elsewhere.
-const REMOTE: u16 = 81;
-/// An address that all pods have, for those who ask without a balancer: routers spread its
-/// connections over the pods, as a balancer does.
-const SHARED: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 1);
-/// Pods are told apart by their addresses: those of others come from the node's.
-const FLANNEL: &str = "table ip flannel {
+/// Frontend port of the nftables and HAProxy services whose pods are on another node.
+const REMOTE_SERVICE_PORT: u16 = 81;
+/// An anycast address on all pods, used by the cases without a load balancer. ECMP routes spread
+/// its connections over the pods, as a load balancer would.
+const POD_ANYCAST_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 1);
+/// Flannel's masquerade rules: pod-to-pod traffic keeps its source address, and other traffic from
+/// pods gets the node's address.
+const FLANNEL_RULES: &str = "table ip flannel {
   chain postrouting {
     type nat hook postrouting priority 100
     ip saddr 10.244.0.0/16 ip daddr 10.244.0.0/16 return
@@ -46,12 +53,11 @@ const FLANNEL: &str = "table ip flannel {
   }
 }
 ";
-/// Where the kernel keeps whether bridges show their frames to packet filters; not every one
-/// has it.
-const BRIDGE_FILTER: &str = "bridge/bridge-nf-call-iptables";
-/// How long a balancer may take to answer after it was started.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// What all uplinks have to agree on, as `ethtool -k` names it.
+/// The sysctl that passes bridged frames to netfilter. Not every kernel has it.
+const BRIDGE_NETFILTER_SYSCTL: &str = "bridge/bridge-nf-call-iptables";
+/// Maximum time for a load balancer to answer its first request after it starts.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Offload features that must be the same on all uplinks, as named by `ethtool -k`.
 const OFFLOADS: [&str; 5] = [
     "rx-checksumming",
     "tx-checksumming",
@@ -60,129 +66,138 @@ const OFFLOADS: [&str; 5] = [
     "generic-receive-offload",
 ];
 
-/// The LAN with all candidates. Dropping it removes all of it.
-pub(super) struct Site {
-    // Agents and servers end before the lab does.
+/// The lab LAN with all candidates running. Dropping it stops them and removes the LAN.
+pub(super) struct Testbed {
+    // Fields drop in order: agents and servers must stop before the lab is removed.
     _agents: Vec<Agent>,
     haproxy: Process,
     lab: Lab,
 }
 
-// === impl Site ===
+// === impl Testbed ===
 
-impl Site {
-    /// Builds it, with so many pods a node.
-    pub(super) fn build(naru: &Path, pods: usize) -> Result<Self> {
-        let lab = Lab::build(lan::topology(&NODES, pods))?;
-        like_servers(&lab)?;
-        share(&lab)?;
-        let haproxy = start_rivals(&lab)?;
+impl Testbed {
+    /// Builds the LAN with `pods_per_node` pods on each node, and starts all load balancers.
+    pub(super) fn build(naru: &Path, pods_per_node: usize) -> Result<Self> {
+        let lab = Lab::build(lan::topology_with_http_pods(&NODES, pods_per_node))?;
+        tune_sysctls(&lab)?;
+        set_up_pod_anycast(&lab)?;
+        let haproxy = start_nftables_and_haproxy(&lab)?;
         let agents = start_agents(&lab, naru)?;
-        lab.attach_pass("passing", UPLINK)?;
-        let site = Self {
+        lab.attach_xdp_pass("passing", UPLINK)?;
+        let testbed = Self {
             _agents: agents,
             haproxy,
             lab,
         };
-        site.check_offloads()?;
-        Ok(site)
+        testbed.check_offloads()?;
+        Ok(testbed)
     }
 
-    /// Where the client is.
-    pub(super) fn client(&self) -> &NetNs {
-        self.lab.node("client")
+    /// Returns the client's network namespace.
+    pub(super) fn client_namespace(&self) -> &NetNs {
+        self.lab.netns("client")
     }
 
-    /// The node of a candidate.
-    pub(super) fn node(&self, kind: Kind) -> &NetNs {
-        self.lab.node(node_of(kind))
+    /// Returns the network namespace of the node that runs the candidate.
+    pub(super) fn node_namespace(&self, kind: CandidateKind) -> &NetNs {
+        self.lab.netns(node_name_for(kind))
     }
 
-    /// The pods on the nodes of these candidates.
-    pub(super) fn pods_of(&self, kinds: &[Kind]) -> Vec<&NetNs> {
+    /// Returns the network namespaces of the pods on the nodes of these candidates.
+    pub(super) fn pod_namespaces(&self, kinds: &[CandidateKind]) -> Vec<&NetNs> {
         let pods = kinds
             .iter()
-            .flat_map(|it| lan::pods_of(&self.lab, node_of(*it)));
-        pods.map(|pod| self.lab.node(&pod.name)).collect()
+            .flat_map(|kind| lan::pods_on_node(&self.lab, node_name_for(*kind)));
+        pods.map(|pod| self.lab.netns(&pod.name)).collect()
     }
 
-    /// The processes that serve: pods, and the proxy.
-    pub(super) fn servers(&self) -> Vec<u32> {
+    /// Returns the PIDs of the pods' servers and of HAProxy.
+    pub(super) fn server_pids(&self) -> Vec<u32> {
         let pods = self.lab.pods().iter().filter_map(|pod| pod.pid());
         pods.chain(self.haproxy.pid()).collect()
     }
 
-    /// A place for files.
-    pub(super) fn dir(&self) -> PathBuf {
+    /// Returns the lab's directory for temporary files.
+    pub(super) fn work_dir(&self) -> PathBuf {
         self.lab.dir()
     }
 
-    /// Whom to ask: the virtual address, or without a balancer the one that all pods have.
-    pub(super) fn target(&self, case: Case) -> Result<SocketAddr> {
-        let vip = vip_of(&self.lab, node_of(case.kind))?;
+    /// Returns the address to send requests to: the candidate's VIP, or the pods' anycast address
+    /// if there is no load balancer.
+    pub(super) fn target_address(&self, case: BenchCase) -> Result<SocketAddr> {
+        let vip = vip_for_node(&self.lab, node_name_for(case.kind))?;
         Ok(match case.kind {
-            Kind::Naru(algorithm, way) => (vip, service_port(way, algorithm)).into(),
-            Kind::Nftables | Kind::Haproxy if case.way == Mode::Local => (vip, PORT).into(),
-            Kind::Nftables | Kind::Haproxy => (vip, REMOTE).into(),
-            _ => (SHARED, PORT).into(),
+            CandidateKind::Naru(algorithm, mode) => (vip, service_port(mode, algorithm)).into(),
+            CandidateKind::Nftables | CandidateKind::Haproxy if case.mode == Mode::Local => {
+                (vip, POD_PORT).into()
+            }
+            CandidateKind::Nftables | CandidateKind::Haproxy => (vip, REMOTE_SERVICE_PORT).into(),
+            _ => (POD_ANYCAST_ADDRESS, POD_PORT).into(),
         })
     }
 
-    /// Leads packets over the candidate's way, and lets it begin without what earlier
-    /// connections have left.
-    pub(super) fn prepare(&self, case: Case) -> Result<()> {
-        let Case { way, kind } = case;
-        let node = node_of(kind);
-        if matches!(kind, Kind::Kernel | Kind::KernelXdp) {
+    /// Prepares a measurement: routes traffic along the case's path for the kernel candidates, and
+    /// flushes conntrack entries of earlier runs for nftables.
+    pub(super) fn prepare_case(&self, case: BenchCase) -> Result<()> {
+        let BenchCase { mode, kind } = case;
+        let node = node_name_for(kind);
+        if matches!(
+            kind,
+            CandidateKind::KernelForwarding | CandidateKind::KernelWithXdpPass
+        ) {
             let topology = self.lab.topology();
-            let router = topology.address_of(node)?;
-            let client = topology.address_of("client")?;
-            let onwards = match way {
-                Mode::Local => several(&self.lab, node),
-                Mode::Nat | Mode::Dsr => format!("via {}", topology.address_of(FAR)?),
+            let router = topology.machine_address(node)?;
+            let client = topology.machine_address("client")?;
+            let forward_next_hop = match mode {
+                Mode::Local => multipath_next_hops(&self.lab, node),
+                Mode::Nat | Mode::Dsr => format!("via {}", topology.machine_address(REMOTE_NODE)?),
             };
-            let back = match way {
+            let return_next_hop = match mode {
                 Mode::Nat => format!("via {router} dev {UPLINK}"),
                 Mode::Local | Mode::Dsr => format!("dev {UPLINK}"),
             };
-            for (machine, to, hop) in [
-                ("client", SHARED, format!("via {router}")),
-                (node, SHARED, onwards),
-                (FAR, client, back),
+            for (machine, to, next_hop) in [
+                ("client", POD_ANYCAST_ADDRESS, format!("via {router}")),
+                (node, POD_ANYCAST_ADDRESS, forward_next_hop),
+                (REMOTE_NODE, client, return_next_hop),
             ] {
-                let line = format!("route replace {to} {hop}\n");
-                self.lab.node(machine).ip(&line)?;
+                let line = format!("route replace {to} {next_hop}\n");
+                self.lab.netns(machine).run_ip_batch(&line)?;
             }
         }
-        if kind == Kind::Nftables {
-            self.lab.node(node).run("conntrack", &["-F"])?;
+        if kind == CandidateKind::Nftables {
+            self.lab.netns(node).run("conntrack", &["-F"])?;
         }
         Ok(())
     }
 
-    /// Waits until a candidate answers.
-    pub(super) fn wait(&self, case: Case) -> Result<()> {
-        let url = format!("http://{}/", self.target(case)?);
-        let answer = lan::retry(PATIENCE, || Ok(self.lab.client().get(&url)?));
-        answer.map(drop).with_context(|| {
+    /// Waits until an HTTP request through the case's candidate succeeds.
+    pub(super) fn wait_until_serving(&self, case: BenchCase) -> Result<()> {
+        let url = format!("http://{}/", self.target_address(case)?);
+        let response = lan::retry_until_ok(STARTUP_TIMEOUT, || Ok(self.lab.client().get(&url)?));
+        response.map(drop).with_context(|| {
             let log = match case.kind {
-                Kind::Haproxy => fs::read_to_string(self.dir().join(HAPROXY_LOG)),
+                CandidateKind::Haproxy => fs::read_to_string(self.work_dir().join(HAPROXY_LOG)),
                 _ => Ok(String::new()),
             };
             let log = log.unwrap_or_default();
-            format!("{}, {}: {log}", case.kind.name(), case.way)
+            format!("{}, {}: {log}", case.kind.name(), case.mode)
         })
     }
 
-    /// Gives the nodes Flannel's rules, for which the kernel tracks every connection.
-    pub(super) fn masquerade(&self) -> Result<()> {
-        for node in ["plain", "nftables", NARU] {
-            self.lab.node(node).feed("nft", &["-f", "-"], FLANNEL)?;
+    /// Installs Flannel's masquerade rules on the nodes, which makes the kernel track every
+    /// connection.
+    pub(super) fn install_flannel_rules(&self) -> Result<()> {
+        for node in ["plain", "nftables", NARU_NODE] {
+            self.lab
+                .netns(node)
+                .run_with_stdin("nft", &["-f", "-"], FLANNEL_RULES)?;
         }
         Ok(())
     }
 
-    /// Removes it.
+    /// Stops the agents and HAProxy, and removes the LAN.
     pub(super) fn teardown(self) -> Result<()> {
         let Self {
             _agents: agents,
@@ -193,20 +208,21 @@ impl Site {
         Ok(lab.teardown()?)
     }
 
-    /// Candidates whose devices do different work are not comparable.
+    /// Checks that all uplinks and their switch ports have the same offload settings. Otherwise the
+    /// results would not be comparable.
     fn check_offloads(&self) -> Result<()> {
-        let of = |namespace: &NetNs, device: &str| -> Result<Vec<String>> {
-            let all = namespace.run("ethtool", &["-k", device])?;
-            let lines = all.lines().map(str::trim);
-            let known = |line: &&str| OFFLOADS.iter().any(|name| line.starts_with(name));
-            // Whether it could be changed is of no interest.
+        let read_offloads = |namespace: &NetNs, device: &str| -> Result<Vec<String>> {
+            let features = namespace.run("ethtool", &["-k", device])?;
+            let lines = features.lines().map(str::trim);
+            let is_compared = |line: &&str| OFFLOADS.iter().any(|name| line.starts_with(name));
+            // Strip suffixes such as `[fixed]`: only the current value matters.
             let value = |line: &str| line.split(" [").next().unwrap_or(line).to_owned();
-            Ok(lines.filter(known).map(value).collect())
+            Ok(lines.filter(is_compared).map(value).collect())
         };
         let mut first = None;
         for node in NODES {
-            let uplink = of(self.lab.node(node), UPLINK)?;
-            let port = of(self.lab.node("lan"), &self.lab.port(node)?)?;
+            let uplink = read_offloads(self.lab.netns(node), UPLINK)?;
+            let port = read_offloads(self.lab.netns("lan"), &self.lab.switch_port_name(node)?)?;
             let both = (uplink, port);
             let first = first.get_or_insert_with(|| both.clone());
             ensure!(
@@ -218,43 +234,43 @@ impl Site {
     }
 }
 
-/// The node that does it.
-fn node_of(kind: Kind) -> &'static str {
+/// Returns the name of the node that runs the candidate.
+fn node_name_for(kind: CandidateKind) -> &'static str {
     match kind {
-        Kind::KernelXdp => "passing",
-        Kind::Nftables => "nftables",
-        Kind::Haproxy => "haproxy",
-        Kind::Naru(..) => NARU,
+        CandidateKind::KernelWithXdpPass => "passing",
+        CandidateKind::Nftables => "nftables",
+        CandidateKind::Haproxy => "haproxy",
+        CandidateKind::Naru(..) => NARU_NODE,
         _ => "plain",
     }
 }
 
-/// A balancer's virtual address: its node's own, 90 below.
-fn vip_of(lab: &Lab, node: &str) -> Result<Ipv4Addr> {
-    let own = u32::from(lab.topology().address_of(node)?);
-    Ok(Ipv4Addr::from(own - 90))
+/// Returns the VIP of the load balancer on `node`: the node's own address minus 90.
+fn vip_for_node(lab: &Lab, node: &str) -> Result<Ipv4Addr> {
+    let node_address = u32::from(lab.topology().machine_address(node)?);
+    Ok(Ipv4Addr::from(node_address - 90))
 }
 
-fn service_port(way: Mode, algorithm: Algorithm) -> u16 {
-    let way = match way {
+fn service_port(mode: Mode, algorithm: Algorithm) -> u16 {
+    let mode_offset = match mode {
         Mode::Local => 0,
         Mode::Nat => 2,
         Mode::Dsr => 4,
     };
-    PORT + way + u16::from(algorithm == Algorithm::Maglev)
+    POD_PORT + mode_offset + u16::from(algorithm == Algorithm::Maglev)
 }
 
-/// A route with all pods of a node as its next hops.
-fn several(lab: &Lab, node: &str) -> String {
-    let hops = lan::pods_of(lab, node).map(|pod| format!(" nexthop via {}", pod.address));
+/// Returns the `ip route` arguments for a multipath route with every pod on `node` as a next hop.
+fn multipath_next_hops(lab: &Lab, node: &str) -> String {
+    let hops = lan::pods_on_node(lab, node).map(|pod| format!(" nexthop via {}", pod.address));
     hops.collect()
 }
 
-/// Room for connections that come and go by the thousand, on whoever opens them; no shortcuts
-/// past a router; and a switch that only switches.
-fn like_servers(lab: &Lab) -> Result<()> {
+/// Sets sysctls for the benchmark: a wide ephemeral port range and TIME_WAIT reuse for high
+/// connection rates, no ICMP redirects, and no netfilter on the LAN bridge.
+fn tune_sysctls(lab: &Lab) -> Result<()> {
     for machine in NODES.into_iter().chain(["client"]) {
-        lab.node(machine).sysctl(&[
+        lab.netns(machine).set_sysctls(&[
             ("ipv4/ip_local_port_range", "1024 65000"),
             ("ipv4/tcp_tw_reuse", "1"),
             ("ipv4/conf/all/send_redirects", "0"),
@@ -264,55 +280,66 @@ fn like_servers(lab: &Lab) -> Result<()> {
             ("ipv4/conf/eth0/accept_redirects", "0"),
         ])?;
     }
-    if Path::new("/proc/sys/net").join(BRIDGE_FILTER).exists() {
-        lab.node("lan").sysctl(&[(BRIDGE_FILTER, "0")])?;
+    if Path::new("/proc/sys/net")
+        .join(BRIDGE_NETFILTER_SYSCTL)
+        .exists()
+    {
+        lab.netns("lan")
+            .set_sysctls(&[(BRIDGE_NETFILTER_SYSCTL, "0")])?;
     }
     Ok(())
 }
 
-/// Gives all pods one more address, which their nodes spread by address and port.
-fn share(lab: &Lab) -> Result<()> {
+/// Adds the anycast address to all pods, and ECMP routes to it, hashed by address and port, to
+/// their nodes.
+fn set_up_pod_anycast(lab: &Lab) -> Result<()> {
     for pod in lab.pods() {
-        let line = format!("address add {SHARED}/32 dev lo\n");
-        pod.namespace().ip(&line)?;
+        let line = format!("address add {POD_ANYCAST_ADDRESS}/32 dev lo\n");
+        pod.namespace().run_ip_batch(&line)?;
     }
-    for node in ["plain", "passing", FAR] {
-        let namespace = lab.node(node);
-        namespace.sysctl(&[("ipv4/fib_multipath_hash_policy", "1")])?;
-        let hops = several(lab, node);
-        namespace.ip(&format!("route add {SHARED}{hops}\n"))?;
+    for node in ["plain", "passing", REMOTE_NODE] {
+        let namespace = lab.netns(node);
+        namespace.set_sysctls(&[("ipv4/fib_multipath_hash_policy", "1")])?;
+        let hops = multipath_next_hops(lab, node);
+        namespace.run_ip_batch(&format!("route add {POD_ANYCAST_ADDRESS}{hops}\n"))?;
     }
     Ok(())
 }
 
-/// The rules of one and the process of the other; both addresses are ordinary ones.
-fn start_rivals(lab: &Lab) -> Result<Process> {
+/// Installs kube-proxy's nftables rules and starts HAProxy. Both VIPs are ordinary addresses on the
+/// uplink. Returns the HAProxy process.
+fn start_nftables_and_haproxy(lab: &Lab) -> Result<Process> {
     let services = |balancer: &str| -> Result<[Service; 2]> {
-        let vip = vip_of(lab, balancer)?;
+        let vip = vip_for_node(lab, balancer)?;
         let line = format!("address add {vip}/32 dev {UPLINK}\n");
-        lab.node(balancer).ip(&line)?;
+        lab.netns(balancer).run_ip_batch(&line)?;
         let service = |port, node| Service {
             vip: (vip, port).into(),
-            pods: lan::pods_of(lab, node)
+            pods: lan::pods_on_node(lab, node)
                 .map(|pod| (pod.address, pod.port).into())
                 .collect(),
-            local: node == balancer,
+            has_local_traffic_policy: node == balancer,
         };
-        Ok([service(PORT, balancer), service(REMOTE, FAR)])
+        Ok([
+            service(POD_PORT, balancer),
+            service(REMOTE_SERVICE_PORT, REMOTE_NODE),
+        ])
     };
-    let rules = kubeproxy::nftables(&services("nftables")?);
-    lab.node("nftables").feed("nft", &["-f", "-"], &rules)?;
+    let rules = kubeproxy::nftables_ruleset(&services("nftables")?);
+    lab.netns("nftables")
+        .run_with_stdin("nft", &["-f", "-"], &rules)?;
 
     let config = lab.dir().join("haproxy.cfg");
-    let text = haproxy(&services("haproxy")?);
+    let text = haproxy_config(&services("haproxy")?);
     fs::write(&config, text).with_context(|| config.display().to_string())?;
     let args = [Path::new("-db"), Path::new("-f"), &config];
     let log = lab.dir().join(HAPROXY_LOG);
-    Ok(lab.node("haproxy").start("haproxy", &args, &log)?)
+    Ok(lab.netns("haproxy").spawn_process("haproxy", &args, &log)?)
 }
 
-/// HAProxy at layer 4: bytes are passed on, connections are its own on both sides.
-fn haproxy(services: &[Service]) -> String {
+/// Returns an HAProxy configuration in TCP mode, which terminates the client's connection and opens
+/// its own to the pod.
+fn haproxy_config(services: &[Service]) -> String {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let mut text = format!(
         "global
@@ -335,25 +362,29 @@ defaults
     text
 }
 
-/// Naru with a service for each way and algorithm, on the node that balances and on the one
-/// that is handed to.
+/// Starts Naru on the balancing node and on the DSR backend node, with one service per forwarding
+/// mode and algorithm.
 fn start_agents(lab: &Lab, naru: &Path) -> Result<Vec<Agent>> {
     let manifests = Manifests::create(lab.dir().join("manifests"))?;
-    manifests.nodes(lab.topology())?;
-    let vip = vip_of(lab, NARU)?;
-    for way in [Mode::Local, Mode::Nat, Mode::Dsr] {
+    manifests.write_nodes(lab.topology())?;
+    let vip = vip_for_node(lab, NARU_NODE)?;
+    for mode in [Mode::Local, Mode::Nat, Mode::Dsr] {
         for algorithm in [Algorithm::RoundRobin, Algorithm::Maglev] {
-            let service = lan::service(way, algorithm, vip, service_port(way, algorithm));
-            manifests.service(&service)?;
-            manifests.endpoints(&service, lan::pods_of(lab, lan::behind(way)))?;
+            let service = lan::service_spec(mode, algorithm, vip, service_port(mode, algorithm));
+            manifests.write_service(&service)?;
+            manifests.write_endpoints(
+                &service,
+                lan::pods_on_node(lab, lan::backend_node_for_mode(mode)),
+            )?;
         }
     }
-    let datagrams = ServiceSpec::new("local-datagrams", vip, DATAGRAMS, PORT).over(Protocol::Udp);
-    manifests.service(&datagrams)?;
-    manifests.endpoints(&datagrams, lan::pods_of(lab, NARU))?;
-    let start = |node| lab.agent(node, lan::options(naru, &manifests, node));
-    let agents = vec![start(FAR_NARU)?, start(NARU)?];
-    lan::check_modes(&agents[1])?;
+    let udp_service = ServiceSpec::new("local-datagrams", vip, UDP_SERVICE_PORT, POD_PORT)
+        .with_protocol(Protocol::Udp);
+    manifests.write_service(&udp_service)?;
+    manifests.write_endpoints(&udp_service, lan::pods_on_node(lab, NARU_NODE))?;
+    let start = |node| lab.start_agent(node, lan::agent_options(naru, &manifests, node));
+    let agents = vec![start(REMOTE_DSR_NODE)?, start(NARU_NODE)?];
+    lan::check_forwarding_modes(&agents[1])?;
     Ok(agents)
 }
 
@@ -363,12 +394,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn haproxy_knows_every_pod() {
-        let pods = ["10.244.1.2:80", "10.244.1.3:80"].map(|it| it.parse().unwrap());
-        let text = haproxy(&[Service {
+    fn haproxy_config_binds_the_vip_and_lists_the_pods() {
+        let pods = ["10.244.1.2:80", "10.244.1.3:80"].map(|pod| pod.parse().unwrap());
+        let text = haproxy_config(&[Service {
             vip: "192.168.56.11:80".parse().unwrap(),
             pods: pods.into(),
-            local: true,
+            has_local_traffic_policy: true,
         }]);
         assert!(text.contains("    bind 192.168.56.11:80\n"), "{text}");
         assert!(text.contains("    server pod1 10.244.1.3:80\n"), "{text}");

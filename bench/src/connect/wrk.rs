@@ -1,46 +1,51 @@
-//! One run of wrk, and what it says.
+//! Runs the HTTP load generator wrk and parses its result.
 
 use std::{fs, net::SocketAddr, path::Path};
 
 use anyhow::{Context, Result, ensure};
-use naru_lab::{BULK, NetNs};
+use naru_lab::{BULK_PATH, NetNs};
 use serde::Deserialize;
 
-use crate::args::Connect;
+use crate::args::ConnectArgs;
 
-/// Threads of the client.
+/// Number of wrk threads.
 const THREADS: usize = 2;
-/// What the line with the result begins with.
-const MARK: &str = "RESULT ";
+/// Prefix of the line in wrk's output that holds the JSON result.
+const RESULT_PREFIX: &str = "RESULT ";
 
-/// How connections are used.
+/// The pattern in which the client uses its connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Use {
-    /// Requests one after the other on each.
+pub(super) enum Workload {
+    /// Sequential requests on keep-alive connections.
     KeepAlive,
-    /// One request, then it is closed.
-    Once,
-    /// Each brings much back.
-    Bulk,
+    /// A new connection for every request.
+    ConnectionPerRequest,
+    /// Requests for a large response body, to measure throughput.
+    BulkDownload,
 }
 
-/// What one run measured.
+/// The result of one wrk run.
 #[derive(Clone, Copy, Debug, PartialEq, Deserialize)]
-pub(super) struct Sample {
-    /// Requests that were answered.
+pub(super) struct WrkResult {
+    /// Number of completed requests.
     pub(super) requests: f64,
-    /// The same a second.
-    pub(super) rate: f64,
-    /// From the first byte of a request to the last one of its answer, µs; setting a
-    /// connection up comes before that.
-    pub(super) p50: f64,
-    pub(super) p99: f64,
-    /// Connections that were refused or broken, answers that never came or were no success.
+    /// Completed requests per second.
+    #[serde(rename = "rate")]
+    pub(super) requests_per_second: f64,
+    /// Median latency in microseconds, from the first byte of a request to the last byte of its
+    /// response. Connection setup is not included.
+    #[serde(rename = "p50")]
+    pub(super) p50_latency_us: f64,
+    /// 99th percentile of the latency, in microseconds.
+    #[serde(rename = "p99")]
+    pub(super) p99_latency_us: f64,
+    /// Number of connect, read and write errors, timeouts, and responses with an error status.
     pub(super) errors: u64,
 }
 
-/// Prints the result so that nobody has to read a table made for people.
-const SCRIPT: &str = r#"
+/// Lua script that makes wrk print its result as JSON, so that its human-readable output need not
+/// be parsed.
+const RESULT_SCRIPT: &str = r#"
 function done(summary, latency)
   local e = summary.errors
   print(string.format(
@@ -51,39 +56,42 @@ function done(summary, latency)
 end
 "#;
 
-/// Asks an address as long and by as many connections as the arguments say.
-pub(super) fn run(
+/// Runs wrk against `target`, with the duration and number of connections from `args`.
+pub(super) fn run_load(
     client: &NetNs,
     target: SocketAddr,
-    how: Use,
-    args: &Connect,
+    workload: Workload,
+    args: &ConnectArgs,
     script: &Path,
-) -> Result<Sample> {
-    fs::write(script, SCRIPT).with_context(|| script.display().to_string())?;
-    let path = match how {
-        Use::KeepAlive | Use::Once => "/",
-        Use::Bulk => BULK,
+) -> Result<WrkResult> {
+    fs::write(script, RESULT_SCRIPT).with_context(|| script.display().to_string())?;
+    let path = match workload {
+        Workload::KeepAlive | Workload::ConnectionPerRequest => "/",
+        Workload::BulkDownload => BULK_PATH,
     };
-    let mut words = vec![
+    let mut wrk_args = vec![
         format!("-t{THREADS}"),
         format!("-c{}", args.connections),
         format!("-d{}s", args.seconds),
         format!("-s{}", script.display()),
         format!("http://{target}{path}"),
     ];
-    if how == Use::Once {
-        words.push("-HConnection: close".to_owned());
+    if workload == Workload::ConnectionPerRequest {
+        wrk_args.push("-HConnection: close".to_owned());
     }
-    let sample = parse(&client.run("wrk", &words)?)?;
-    ensure!(sample.rate > 0.0, "wrk got no answer from {target}");
-    Ok(sample)
+    let wrk_result = parse_result(&client.run("wrk", &wrk_args)?)?;
+    ensure!(
+        wrk_result.requests_per_second > 0.0,
+        "wrk got no response from {target}"
+    );
+    Ok(wrk_result)
 }
 
-fn parse(output: &str) -> Result<Sample> {
+fn parse_result(output: &str) -> Result<WrkResult> {
     let mut lines = output.lines();
-    let result = lines.find_map(|line| line.strip_prefix(MARK));
-    let result = result.with_context(|| format!("wrk says no result: {output}"))?;
-    serde_json::from_str(result).with_context(|| format!("wrk says: {result}"))
+    let result = lines.find_map(|line| line.strip_prefix(RESULT_PREFIX));
+    let result = result.with_context(|| format!("wrk printed no result: {output}"))?;
+    serde_json::from_str(result).with_context(|| format!("cannot parse wrk's result: {result}"))
 }
 
 #[cfg(test)]
@@ -92,10 +100,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_result_is_read_from_among_what_else_wrk_says() {
+    fn result_line_is_parsed_from_wrk_output_and_its_absence_is_an_error() {
         let output = "Running 2s test\nRESULT {\"requests\": 21, \"rate\": 10.5, \"p50\": 1.0, \"p99\": 2.0, \"errors\": 3}\n";
-        let sample = parse(output).unwrap();
-        assert!(sample.rate > 10.0 && sample.errors == 3, "{sample:?}");
-        parse("unable to connect").unwrap_err();
+        let wrk_result = parse_result(output).unwrap();
+        assert!(
+            wrk_result.requests_per_second > 10.0 && wrk_result.errors == 3,
+            "{wrk_result:?}"
+        );
+        parse_result("unable to connect").unwrap_err();
     }
 }

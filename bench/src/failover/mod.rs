@@ -1,4 +1,5 @@
-//! `failover`: every fault, many times, and what it cost.
+//! The `failover` benchmark: injects each fault repeatedly and measures the outage that clients
+//! see.
 
 mod chart;
 mod routed;
@@ -10,218 +11,240 @@ use std::time::{Duration, Instant};
 use anyhow::bail;
 use lb_common::Algorithm;
 use naru_lab::{
-    Burners, Cluster, ClusterOptions, Fault, Outcome, OwnerChoice, Plan, PodKind, Topology,
-    can_fake_clocks, tutorial_services,
+    Cluster, ClusterOptions, CpuBurners, Fault, PodKind, Topology, TrialMetrics, TrialPlan,
+    VipOwnership, can_fake_clocks, tutorial_services,
 };
 
-use crate::args::Failover;
-use crate::kind::is_wanted;
+use crate::args::FailoverArgs;
+use crate::kind::matches_only_filters;
 use crate::report::Report;
 
-/// How long the LAN may take to have one owner again between two runs.
-const SETTLED: Duration = Duration::from_secs(60);
-/// The other client, which is on the far side of a split.
-const FAR: &str = "far";
-/// Connections that are held open over each fault.
-const HELD: usize = 30;
+/// Maximum time between two runs for the VIP to have a single stable owner again.
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Name of the second client, which is on the other side of a network partition.
+const PARTITIONED_CLIENT: &str = "far";
+/// Number of TCP connections kept open across each fault.
+const OPEN_CONNECTIONS: usize = 30;
 
-/// One run of one fault.
-struct Run {
-    fault: &'static str,
-    /// What happened, for people.
-    what: &'static str,
-    nodes: u8,
-    outcome: Outcome,
+/// The result of injecting or clearing one fault once.
+struct FaultRun {
+    fault_name: &'static str,
+    /// Human-readable description of the event, for the report.
+    description: &'static str,
+    node_count: u8,
+    metrics: TrialMetrics,
 }
 
-/// Lets every fault happen, many times.
-pub(crate) fn run(args: &Failover) -> anyhow::Result<Report> {
+/// Runs the `failover` benchmark: injects each selected fault repeatedly at each cluster size.
+pub(crate) fn run_benchmark(args: &FailoverArgs) -> anyhow::Result<Report> {
     let mut runs = Vec::new();
     let mut report = Report::default();
     let only = &args.common.only;
-    let chosen = Fault::ALL
+    let selected_faults = Fault::ALL
         .into_iter()
-        .filter(|it| is_wanted(only, it.name()));
-    let (clocks, others): (Vec<Fault>, Vec<Fault>) =
-        chosen.partition(|it| matches!(it, Fault::ClockAhead | Fault::ClockBack));
+        .filter(|fault| matches_only_filters(only, fault.name()));
+    let (clock_faults, other_faults): (Vec<Fault>, Vec<Fault>) =
+        selected_faults.partition(|fault| matches!(fault, Fault::ClockAhead | Fault::ClockBack));
     if args.routed {
-        return routed::run(args, &others);
+        return routed::run_benchmark(args, &other_faults);
     }
-    let drawn = args.common.plot.is_some() || args.common.write;
-    for &nodes in &args.nodes {
-        if !others.is_empty() || args.busy > 0 {
-            let cluster = start(args, nodes, false)?;
-            for fault in &others {
-                repeat(args, &cluster, nodes, *fault, &mut runs)?;
+    let needs_chart = args.common.plot.is_some() || args.common.write;
+    for &node_count in &args.nodes {
+        if !other_faults.is_empty() || args.busy > 0 {
+            let cluster = start_cluster(args, node_count, false)?;
+            for fault in &other_faults {
+                run_fault_repeatedly(args, &cluster, node_count, *fault, &mut runs)?;
             }
             if args.busy > 0 {
-                runs.push(keep_busy(&cluster, nodes, args.busy)?);
+                runs.push(run_under_cpu_load(&cluster, node_count, args.busy)?);
             }
-            if drawn && nodes == args.nodes[0] {
+            if needs_chart && node_count == args.nodes[0] {
                 report
-                    .pictures
-                    .push(("failover.svg".to_owned(), draw(&cluster)?));
+                    .charts
+                    .push(("failover.svg".to_owned(), record_failover_chart(&cluster)?));
             }
             cluster.teardown()?;
         }
-        if !clocks.is_empty() && !can_fake_clocks() {
-            println!("clocks: left out; `apt-get install libfaketime` lets them jump");
-        } else if !clocks.is_empty() {
-            let cluster = start(args, nodes, true)?;
-            for fault in &clocks {
-                repeat(args, &cluster, nodes, *fault, &mut runs)?;
+        if !clock_faults.is_empty() && !can_fake_clocks() {
+            println!("clock faults skipped; they need `apt-get install libfaketime`");
+        } else if !clock_faults.is_empty() {
+            let cluster = start_cluster(args, node_count, true)?;
+            for fault in &clock_faults {
+                run_fault_repeatedly(args, &cluster, node_count, *fault, &mut runs)?;
             }
             cluster.teardown()?;
         }
     }
-    report.rows = table::rows(&runs);
-    let calm = runs.iter().filter(|run| run.outcome.calm).count();
-    let what = format!(
-        "{calm} of {} runs ended with one owner and answers",
+    report.rows = table::layer2_rows(&runs);
+    let recovered = runs.iter().filter(|run| run.metrics.recovered).count();
+    let description = format!(
+        "{recovered} of {} runs ended with a single VIP owner and a working service",
         runs.len()
     );
-    report.bounds.push((what, calm == runs.len()));
+    report
+        .target_checks
+        .push((description, recovered == runs.len()));
     Ok(report)
 }
 
-/// How often a fault happens.
-fn times_of(args: &Failover, fault: Fault) -> u32 {
-    let of = |wanted: Option<&str>| {
+/// Returns the number of runs that `--runs` requests for `fault`.
+fn run_count_for(args: &FailoverArgs, fault: Fault) -> u32 {
+    let count_for = |fault_name: Option<&str>| {
         let found = args
             .runs
             .iter()
-            .find(|(named, _)| named.as_deref() == wanted);
+            .find(|(named, _)| named.as_deref() == fault_name);
         found.map(|(_, number)| *number)
     };
-    of(Some(fault.name())).or_else(|| of(None)).unwrap_or(5)
+    count_for(Some(fault.name()))
+        .or_else(|| count_for(None))
+        .unwrap_or(5)
 }
 
-/// A LAN whose nodes hand over to each other, by Maglev: so that every node sends a flow
-/// to the same pod, and answers come from there straight.
-fn start(args: &Failover, nodes: u8, clocks: bool) -> anyhow::Result<Cluster> {
-    let began = Instant::now();
-    let mut topology = Topology::nuc_of(nodes).with_client(FAR);
-    topology.add_pods("nest-server", PodKind::Echo, 3000, usize::from(nodes) + 2);
-    let services =
-        tutorial_services().map(|it| it.by(Algorithm::Maglev).annotated("naru.dev/mode", "dsr"));
-    let options = ClusterOptions::new(crate::naru()?)
-        .owner(match args.static_owner {
-            true => OwnerChoice::First,
-            false => OwnerChoice::Elected,
+/// Starts a cluster whose services use Maglev and DSR, so that every node sends a flow to the same
+/// pod and replies go directly to the client.
+fn start_cluster(
+    args: &FailoverArgs,
+    node_count: u8,
+    fake_clocks: bool,
+) -> anyhow::Result<Cluster> {
+    let start = Instant::now();
+    let mut topology = Topology::with_node_count(node_count).with_client(PARTITIONED_CLIENT);
+    topology.add_pods(
+        "nest-server",
+        PodKind::Echo,
+        3000,
+        usize::from(node_count) + 2,
+    );
+    let services = tutorial_services().map(|service| {
+        service
+            .with_algorithm(Algorithm::Maglev)
+            .with_annotation("naru.dev/mode", "dsr")
+    });
+    let options = ClusterOptions::new(crate::naru_binary_path()?)
+        .with_vip_ownership(match args.static_owner {
+            true => VipOwnership::FirstNode,
+            false => VipOwnership::Elected,
         })
-        .services(services)
-        .clocks(clocks);
-    println!("{nodes} nodes: building the LAN and starting an agent on each …");
+        .with_services(services)
+        .with_fake_clocks(fake_clocks);
+    println!("{node_count} nodes: building the LAN and starting an agent on each …");
     let cluster = Cluster::start(topology, &options)?;
-    let owner = settle(&cluster)?;
+    let owner = wait_for_stable_owner(&cluster)?;
     println!(
-        "{nodes} nodes: ready after {:.0} s, {owner} owns the address",
-        began.elapsed().as_secs_f64()
+        "{node_count} nodes: ready after {:.0} s, {owner} owns the address",
+        start.elapsed().as_secs_f64()
     );
     Ok(cluster)
 }
 
-/// One fault many times, each with its end.
-fn repeat(
-    args: &Failover,
+/// Injects and clears one fault repeatedly, and appends the metrics of both phases to `runs`.
+fn run_fault_repeatedly(
+    args: &FailoverArgs,
     cluster: &Cluster,
-    nodes: u8,
+    node_count: u8,
     fault: Fault,
-    runs: &mut Vec<Run>,
+    runs: &mut Vec<FaultRun>,
 ) -> anyhow::Result<()> {
-    let plan = Plan {
-        far: (fault == Fault::Split).then(|| FAR.to_owned()),
-        ..Plan::new(cluster).holding(HELD)
+    let plan = TrialPlan {
+        second_client: (fault == Fault::Partition).then(|| PARTITIONED_CLIENT.to_owned()),
+        ..TrialPlan::new(cluster).with_connections(OPEN_CONNECTIONS)
     };
-    let times = times_of(args, fault);
-    for number in 1..=times {
-        let owner = settle(cluster)?;
+    let run_count = run_count_for(args, fault);
+    for number in 1..=run_count {
+        let owner = wait_for_stable_owner(cluster)?;
         if fault == Fault::NodeAdded {
-            cluster.leave(&owner)?;
-            settle(cluster)?;
+            cluster.remove_node(&owner)?;
+            wait_for_stable_owner(cluster)?;
         }
-        let began = Instant::now();
-        let first = plan.observe(cluster, |cluster| fault.begin(cluster, &owner))?;
-        sleep(fault.lasts().saturating_sub(began.elapsed()));
-        let second = plan.observe(cluster, |cluster| fault.end(cluster, &owner))?;
+        let start = Instant::now();
+        let injection = plan.run_trial(cluster, |cluster| fault.inject(cluster, &owner))?;
+        sleep(fault.min_duration().saturating_sub(start.elapsed()));
+        let recovery = plan.run_trial(cluster, |cluster| fault.revert(cluster, &owner))?;
         if fault == Fault::NodeAdded {
-            cluster.join(&owner)?;
+            cluster.add_node(&owner)?;
         }
-        for (seen, what) in [first, second].iter().zip(fault.words()) {
-            let outcome = seen.outcome();
+        for (recording, description) in [injection, recovery].iter().zip(fault.descriptions()) {
+            let metrics = recording.compute_metrics();
             println!(
-                "  {number:>3}/{times} {nodes} nodes, {what:<24} {}",
-                table::line(&outcome)
+                "  {number:>3}/{run_count} {node_count} nodes, {description:<24} {}",
+                table::format_run(&metrics)
             );
-            runs.push(Run {
-                fault: fault.name(),
-                what,
-                nodes,
-                outcome,
+            runs.push(FaultRun {
+                fault_name: fault.name(),
+                description,
+                node_count,
+                metrics,
             });
         }
     }
     Ok(())
 }
 
-/// Every core has something better to do for so long; nothing else happens.
-fn keep_busy(cluster: &Cluster, nodes: u8, seconds: u64) -> anyhow::Result<Run> {
-    settle(cluster)?;
-    println!("  {nodes} nodes: all cores are busy for {seconds} s …");
+/// Loads all cores for `seconds` without injecting a fault, and records whether the VIP moves.
+fn run_under_cpu_load(cluster: &Cluster, node_count: u8, seconds: u64) -> anyhow::Result<FaultRun> {
+    wait_for_stable_owner(cluster)?;
+    println!("  {node_count} nodes: all cores are busy for {seconds} s …");
     let time = Duration::from_secs(seconds);
-    let plan = Plan {
-        after: (time, time),
-        ..Plan::new(cluster)
+    let plan = TrialPlan {
+        time_after_fault: (time, time),
+        ..TrialPlan::new(cluster)
     };
     let mut burners = None;
-    let seen = plan.observe(cluster, |_| {
-        burners = Some(Burners::start());
+    let recording = plan.run_trial(cluster, |_| {
+        burners = Some(CpuBurners::start());
         Ok(())
     })?;
     drop(burners);
-    let outcome = seen.outcome();
+    let metrics = recording.compute_metrics();
     println!(
-        "  {nodes} nodes: {} changes of the owner, {}",
-        outcome.changes,
-        table::line(&outcome)
+        "  {node_count} nodes: {} owner changes, {}",
+        metrics.owner_changes,
+        table::format_run(&metrics)
     );
-    Ok(Run {
-        fault: "busy",
-        what: "nothing, but all cores are busy",
-        nodes,
-        outcome,
+    Ok(FaultRun {
+        fault_name: "busy",
+        description: "nothing, but all cores are busy",
+        node_count,
+        metrics,
     })
 }
 
-/// Waits until exactly one node has had the address for a while; gives its name.
-fn settle(cluster: &Cluster) -> anyhow::Result<String> {
+/// Waits until several consecutive checks find the same single owner of the VIP. Returns that
+/// node's name.
+fn wait_for_stable_owner(cluster: &Cluster) -> anyhow::Result<String> {
     let vip = cluster.services()[0].address;
-    let began = Instant::now();
-    let mut stayed: Vec<String> = Vec::new();
-    let mut times = 0;
-    while began.elapsed() < SETTLED {
-        let owners = cluster.owners(vip)?;
-        times = if owners == stayed { times + 1 } else { 0 };
-        stayed = owners;
-        if let ([owner], true) = (&stayed[..], times >= 5) {
+    let start = Instant::now();
+    let mut last_owners: Vec<String> = Vec::new();
+    let mut unchanged_checks = 0;
+    while start.elapsed() < CONVERGENCE_TIMEOUT {
+        let owners = cluster.probe_arp_responders(vip)?;
+        unchanged_checks = if owners == last_owners {
+            unchanged_checks + 1
+        } else {
+            0
+        };
+        last_owners = owners;
+        if let ([owner], true) = (&last_owners[..], unchanged_checks >= 5) {
             return Ok(owner.clone());
         }
     }
     bail!(
-        "{} s and no single owner of {vip}: {stayed:?}",
-        SETTLED.as_secs()
+        "no single owner of {vip} after {} s: {last_owners:?}",
+        CONVERGENCE_TIMEOUT.as_secs()
     )
 }
 
-/// One failover with ten times as many requests, as a picture.
-fn draw(cluster: &Cluster) -> anyhow::Result<String> {
-    let owner = settle(cluster)?;
-    let plan = Plan {
-        period: Duration::from_millis(1),
-        before: Duration::from_secs(2),
-        ..Plan::new(cluster)
+/// Powers off the VIP's owner while the client sends at ten times the usual rate. Returns an SVG
+/// chart of the failover.
+fn record_failover_chart(cluster: &Cluster) -> anyhow::Result<String> {
+    let owner = wait_for_stable_owner(cluster)?;
+    let plan = TrialPlan {
+        probe_interval: Duration::from_millis(1),
+        time_before_fault: Duration::from_secs(2),
+        ..TrialPlan::new(cluster)
     };
-    let seen = plan.observe(cluster, |cluster| cluster.off(&owner))?;
-    cluster.on(&owner)?;
-    chart::draw(&seen)
+    let recording = plan.run_trial(cluster, |cluster| cluster.power_off(&owner))?;
+    cluster.power_on(&owner)?;
+    chart::render_svg(&recording)
 }

@@ -1,5 +1,5 @@
-//! The same faults where a router spreads connections over nodes in networks of their own, which it
-//! learns of by BGP.
+//! The failover benchmark for BGP: each node is in its own subnet and advertises the VIP to a
+//! router, which spreads connections over the nodes by ECMP.
 
 use std::{
     thread::sleep,
@@ -8,95 +8,127 @@ use std::{
 
 use anyhow::{bail, ensure};
 use naru_lab::{
-    Cluster, ClusterOptions, Fate, Fault, Outcome, Plan, PodKind, Protocol, Router, ServiceSpec,
-    Topology,
+    BirdRouter, Cluster, ClusterOptions, ConnectionFate, Fault, PodKind, Protocol, ServiceSpec,
+    Topology, TrialMetrics, TrialPlan,
 };
 
-use super::{Run, table, times_of};
-use crate::{args::Failover, report::Report};
+use super::{FaultRun, run_count_for, table};
+use crate::{args::FailoverArgs, report::Report};
 
-/// Connections that are held open over each fault.
-const HELD: usize = 1_000;
-/// How long the router may take to know all nodes.
-const SETTLED: Duration = Duration::from_secs(60);
+/// Number of TCP connections kept open across each fault.
+const OPEN_CONNECTIONS: usize = 1_000;
+/// Maximum time for the router to learn the routes of all nodes.
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Lets faults happen to one node after the other.
-pub(super) fn run(args: &Failover, faults: &[Fault]) -> anyhow::Result<Report> {
-    let faults = faults.iter().filter(|it| **it != Fault::Split);
+/// Runs the routed failover benchmark, injecting each fault into a different node from run to run.
+pub(super) fn run_benchmark(args: &FailoverArgs, faults: &[Fault]) -> anyhow::Result<Report> {
+    let faults = faults.iter().filter(|fault| **fault != Fault::Partition);
     let mut runs = Vec::new();
-    for &nodes in &args.nodes {
+    for &node_count in &args.nodes {
         for &fault in faults.clone() {
-            let (times, what) = (times_of(args, fault), fault.words()[0]);
-            for number in 1..=times {
-                let node = format!("nuc{:02}", 1 + number % u32::from(nodes));
-                let outcome = once(nodes, fault, &node)?;
-                let (pause, line) = (outcome.pause, table::line(&outcome));
-                println!("  {number:>3}/{times} {what:<24} pause {pause} ms, {line}");
-                runs.push(Run {
-                    fault: fault.name(),
-                    what,
-                    nodes,
-                    outcome,
+            let (run_count, description) = (run_count_for(args, fault), fault.descriptions()[0]);
+            for number in 1..=run_count {
+                let node = format!("nuc{:02}", 1 + number % u32::from(node_count));
+                let metrics = run_fault_in_new_cluster(node_count, fault, &node)?;
+                let (pause, line) = (metrics.longest_flow_gap_ms, table::format_run(&metrics));
+                println!("  {number:>3}/{run_count} {description:<24} pause {pause} ms, {line}");
+                runs.push(FaultRun {
+                    fault_name: fault.name(),
+                    description,
+                    node_count,
+                    metrics,
                 });
             }
         }
     }
-    let calm = runs.iter().filter(|run| run.outcome.calm).count();
-    let what = format!("{calm} of {} runs ended with answers", runs.len());
+    let recovered = runs.iter().filter(|run| run.metrics.recovered).count();
+    let description = format!(
+        "{recovered} of {} runs ended with a working service",
+        runs.len()
+    );
     Ok(Report {
         rows: table::routed_rows(&runs),
-        bounds: vec![(what, calm == runs.len())],
+        target_checks: vec![(description, recovered == runs.len())],
         ..Report::default()
     })
 }
 
-/// One fault, in a site of its own: an earlier one would have effects for a whole drain window.
-fn once(nodes: u8, fault: Fault, node: &str) -> anyhow::Result<Outcome> {
-    let mut topology = Topology::routed(nodes);
-    topology.add_pods("nest-server", PodKind::Echo, 3000, usize::from(nodes) + 2);
+/// Injects one fault into a newly built cluster. Clusters are not reused, because the effects of an
+/// earlier fault last for a whole drain window.
+fn run_fault_in_new_cluster(
+    node_count: u8,
+    fault: Fault,
+    node: &str,
+) -> anyhow::Result<TrialMetrics> {
+    let mut topology = Topology::routed(node_count);
+    topology.add_pods(
+        "nest-server",
+        PodKind::Echo,
+        3000,
+        usize::from(node_count) + 2,
+    );
     let service = ServiceSpec::new("web", [10, 99, 7, 0].into(), 80, 3000);
-    let shared = service.annotated("metallb.io/allow-shared-ip", "web");
-    let datagrams = ServiceSpec {
+    let tcp_service = service.with_annotation("metallb.io/allow-shared-ip", "web");
+    let udp_service = ServiceSpec {
         name: "web-datagrams".to_owned(),
-        ..shared.clone().over(Protocol::Udp)
+        ..tcp_service.clone().with_protocol(Protocol::Udp)
     };
-    let options = ClusterOptions::new(crate::naru()?).services([shared, datagrams]);
-    let (options, there) = match fault {
-        Fault::NodeAdded => (options.without(node), nodes - 1),
-        _ => (options, nodes),
+    let options =
+        ClusterOptions::new(crate::naru_binary_path()?).with_services([tcp_service, udp_service]);
+    let (options, initial_nodes) = match fault {
+        Fault::NodeAdded => (options.without_node(node), node_count - 1),
+        _ => (options, node_count),
     };
     let cluster = Cluster::start(topology, &options)?;
-    let router = Router::start(&cluster)?;
-    settle(&cluster, &router, there.into())?;
-    let plan = Plan::new(&cluster).holding(HELD);
-    let seen = plan.observe(&cluster, |cluster| fault.begin(cluster, node))?;
-    // A connection that is only silent may be waiting to repeat a lost segment.
-    let all = seen.connections.iter();
-    for (it, _) in all.filter(|(_, fate)| *fate == Fate::Unexplained).take(5) {
-        let end = it.ended.as_deref().unwrap_or("open, but silent");
-        println!("  unexplained: {} to {}: {end}", it.from, it.pod);
+    let router = BirdRouter::start(&cluster)?;
+    wait_for_routes(&cluster, &router, initial_nodes.into())?;
+    let plan = TrialPlan::new(&cluster).with_connections(OPEN_CONNECTIONS);
+    let recording = plan.run_trial(&cluster, |cluster| fault.inject(cluster, node))?;
+    // A connection that is silent but still open may be waiting to retransmit a lost segment.
+    let connections = recording.connections.iter();
+    for (connection, _) in connections
+        .filter(|(_, fate)| *fate == ConnectionFate::Unexplained)
+        .take(5)
+    {
+        let end = connection
+            .close_reason
+            .as_deref()
+            .unwrap_or("open, but silent");
+        println!(
+            "  unexplained: {} to {}: {end}",
+            connection.client_addr, connection.pod
+        );
     }
     drop(router);
     cluster.teardown()?;
-    Ok(seen.outcome())
+    Ok(recording.compute_metrics())
 }
 
-/// Waits until the router leads to the address by so many nodes, for a while.
-fn settle(cluster: &Cluster, router: &Router, nodes: usize) -> anyhow::Result<()> {
+/// Waits until the router has had `node_count` next hops for the VIP in ten consecutive checks, and
+/// checks that the agents still run.
+fn wait_for_routes(
+    cluster: &Cluster,
+    router: &BirdRouter,
+    node_count: usize,
+) -> anyhow::Result<()> {
     let address = cluster.services()[0].address;
-    let (began, mut times) = (Instant::now(), 0);
-    while times < 10 {
-        let ways = router.ways(cluster, address.into())?;
-        times = if ways == nodes { times + 1 } else { 0 };
+    let (start, mut stable_checks) = (Instant::now(), 0);
+    while stable_checks < 10 {
+        let next_hops = router.count_next_hops(cluster, address.into())?;
+        stable_checks = if next_hops == node_count {
+            stable_checks + 1
+        } else {
+            0
+        };
         ensure!(
-            began.elapsed() < SETTLED,
-            "{} s and {ways} ways to {address}, not {nodes}",
-            SETTLED.as_secs()
+            start.elapsed() < CONVERGENCE_TIMEOUT,
+            "after {} s the router has {next_hops} next hops for {address}, expected {node_count}",
+            CONVERGENCE_TIMEOUT.as_secs()
         );
         sleep(Duration::from_millis(200));
     }
-    if cluster.agents().filter(|it| it.is_running()).count() < nodes {
-        bail!("an agent has ended");
+    if cluster.agents().filter(|agent| agent.is_running()).count() < node_count {
+        bail!("an agent has exited");
     }
     Ok(())
 }

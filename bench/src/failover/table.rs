@@ -1,130 +1,157 @@
-//! The numbers of many runs, for people.
+//! Summarizes the metrics of failover runs as table rows and progress lines.
 
-use naru_lab::{Fate, Outcome};
+use naru_lab::{ConnectionFate, TrialMetrics};
 
-use super::Run;
+use super::FaultRun;
 use crate::report::Row;
 
-/// One run in one line.
-pub(super) fn line(outcome: &Outcome) -> String {
-    let gap = outcome.gap.map_or("no answer any more".to_owned(), |gap| {
-        format!("gap {gap} ms")
-    });
+/// Formats the metrics of one run as a single line.
+pub(super) fn format_run(metrics: &TrialMetrics) -> String {
+    let gap = metrics
+        .longest_gap_ms
+        .map_or("replies never resumed".to_owned(), |gap| {
+            format!("gap {gap} ms")
+        });
     let mut line = format!(
         "{gap}, lost {} of {}, unowned {} ms, two owners {} ms, connections {}",
-        outcome.lost,
-        outcome.requests,
-        outcome.unowned,
-        outcome.several,
-        broken([outcome].into_iter())
+        metrics.lost_probes,
+        metrics.probes_after_fault,
+        metrics.no_owner_ms,
+        metrics.multiple_owners_ms,
+        format_broken_connections([metrics].into_iter())
     );
-    if !outcome.calm {
-        line.push_str(", NOT CALM AGAIN");
+    if !metrics.recovered {
+        line.push_str(", DID NOT RECOVER");
     }
     line
 }
 
-type Field = fn(&Outcome) -> u64;
+type MetricGetter = fn(&TrialMetrics) -> u64;
 
-/// What is told of an outcome: for people, for programs, and the number.
-type Column = (&'static str, &'static str, Field);
+/// A table column: its heading, its JSON key, and the function that reads the metric.
+type Column = (&'static str, &'static str, MetricGetter);
 
-const REQUESTS: [Column; 3] = [
-    // Without an answer at the end it is longer than any number.
-    ("longest gap, ms", "gap_ms", |it| it.gap.unwrap_or(u64::MAX)),
-    ("requests lost", "lost", |it| it.lost as u64),
-    ("last loss after, ms", "lossy_ms", |it| it.lossy),
-];
-const OWNERS: [Column; 4] = [
-    ("without an owner, ms", "unowned_ms", |it| it.unowned),
-    ("two owners, ms", "two_owners_ms", |it| it.several),
-    ("one owner after, ms", "single_after_ms", |it| {
-        it.single_after
+const REQUEST_COLUMNS: [Column; 3] = [
+    // If replies never resumed, the gap counts as infinite.
+    ("longest gap, ms", "gap_ms", |metrics| {
+        metrics.longest_gap_ms.unwrap_or(u64::MAX)
     }),
-    ("changes of owner", "changes", |it| it.changes as u64),
+    ("requests lost", "lost", |metrics| {
+        metrics.lost_probes as u64
+    }),
+    ("last loss after, ms", "lossy_ms", |metrics| {
+        metrics.time_to_last_loss_ms
+    }),
+];
+const OWNERSHIP_COLUMNS: [Column; 4] = [
+    ("without an owner, ms", "unowned_ms", |metrics| {
+        metrics.no_owner_ms
+    }),
+    ("two owners, ms", "two_owners_ms", |metrics| {
+        metrics.multiple_owners_ms
+    }),
+    ("one owner after, ms", "single_after_ms", |metrics| {
+        metrics.time_to_single_owner_ms
+    }),
+    ("changes of owner", "changes", |metrics| {
+        metrics.owner_changes as u64
+    }),
 ];
 
-/// A row for each fault and each end of one: median, and worst.
-pub(super) fn rows(runs: &[Run]) -> Vec<Row> {
-    let columns = [&REQUESTS[..], &OWNERS].concat();
-    rows_of(runs, "What happens to the owner", &columns)
+/// Returns one row for the injection and one for the clearing of each fault, with the median and
+/// worst value of each metric.
+pub(super) fn layer2_rows(runs: &[FaultRun]) -> Vec<Row> {
+    let columns = [&REQUEST_COLUMNS[..], &OWNERSHIP_COLUMNS].concat();
+    summarize_runs(runs, "What happens to the owner", &columns)
 }
 
-/// The same where an address has no owner.
-pub(super) fn routed_rows(runs: &[Run]) -> Vec<Row> {
-    // Other nodes go on answering, so only single flows have gaps.
-    let pause: Column = ("longest pause of a flow, ms", "pause_ms", |it| it.pause);
-    rows_of(
+/// Returns the rows for the routed benchmark. These have no ownership columns, because a VIP
+/// advertised by BGP has no single owner.
+pub(super) fn routed_rows(runs: &[FaultRun]) -> Vec<Row> {
+    // The other nodes keep answering, so gaps occur only in individual flows.
+    let pause: Column = ("longest pause of a flow, ms", "pause_ms", |metrics| {
+        metrics.longest_flow_gap_ms
+    });
+    summarize_runs(
         runs,
         "What happens to a node",
-        &[pause, REQUESTS[1], REQUESTS[2]],
+        &[pause, REQUEST_COLUMNS[1], REQUEST_COLUMNS[2]],
     )
 }
 
-fn rows_of(runs: &[Run], title: &str, columns: &[Column]) -> Vec<Row> {
+fn summarize_runs(runs: &[FaultRun], title: &str, columns: &[Column]) -> Vec<Row> {
     let mut keys: Vec<(&str, &str, u8)> = Vec::new();
     for run in runs {
-        let key = (run.fault, run.what, run.nodes);
+        let key = (run.fault_name, run.description, run.node_count);
         if !keys.contains(&key) {
             keys.push(key);
         }
     }
-    let row = |(fault, what, nodes)| {
-        let same = |run: &&Run| (run.fault, run.what, run.nodes) == (fault, what, nodes);
-        let same = runs.iter().filter(same);
-        let all: Vec<&Outcome> = same.map(|it| &it.outcome).collect();
-        let mut row = Row::new(title, format!("{fault}: {what}, {nodes} nodes")).column(
-            "runs",
-            "runs",
-            all.len() as f64,
-        );
-        for &(column, name, of) in columns {
-            let numbers: Vec<u64> = all.iter().map(|it| of(it)).collect();
+    let row = |(fault, description, node_count)| {
+        let is_in_group = |run: &&FaultRun| {
+            (run.fault_name, run.description, run.node_count) == (fault, description, node_count)
+        };
+        let group = runs.iter().filter(is_in_group);
+        let all_metrics: Vec<&TrialMetrics> = group.map(|run| &run.metrics).collect();
+        let mut row = Row::new(title, format!("{fault}: {description}, {node_count} nodes"))
+            .with_number("runs", "runs", all_metrics.len() as f64);
+        for &(column, json_key, get_metric) in columns {
+            let numbers: Vec<u64> = all_metrics
+                .iter()
+                .map(|metrics| get_metric(metrics))
+                .collect();
             row = row
-                .cell(column, spread(numbers.clone()))
-                .with(name, numbers);
+                .with_cell(column, format_median_and_worst(numbers.clone()))
+                .with_json_value(json_key, numbers);
         }
-        row.cell("connections broken", broken(all.iter().copied()))
+        row.with_cell(
+            "connections broken",
+            format_broken_connections(all_metrics.iter().copied()),
+        )
     };
     keys.into_iter().map(row).collect()
 }
 
-/// `median (worst)`, or the one number that all are.
-fn spread(mut numbers: Vec<u64>) -> String {
+/// Formats the values as `median (worst)`, or as a single number if they are all equal.
+fn format_median_and_worst(mut numbers: Vec<u64>) -> String {
     numbers.sort_unstable();
     let (median, worst) = (numbers.get(numbers.len() / 2), numbers.last());
-    let told = |number: &u64| match *number {
+    let format_value = |number: &u64| match *number {
         u64::MAX => "for ever".to_owned(),
         number => number.to_string(),
     };
     match (median, worst, numbers.first()) {
-        (Some(_), Some(worst), Some(least)) if worst == least => told(worst),
-        (Some(median), Some(worst), _) => format!("{} ({})", told(median), told(worst)),
+        (Some(_), Some(worst), Some(least)) if worst == least => format_value(worst),
+        (Some(median), Some(worst), _) => {
+            format!("{} ({})", format_value(median), format_value(worst))
+        }
         _ => "-".to_owned(),
     }
 }
 
-/// How many of all, and why.
-fn broken<'a>(outcomes: impl Iterator<Item = &'a Outcome> + Clone) -> String {
-    let count = |fate: Fate| -> usize {
-        let of = |it: &'a Outcome| it.connections.get(&fate).copied();
-        outcomes.clone().filter_map(of).sum()
+/// Formats the number of broken connections by cause, followed by the total number of connections.
+fn format_broken_connections<'a>(
+    all_metrics: impl Iterator<Item = &'a TrialMetrics> + Clone,
+) -> String {
+    let count = |fate: ConnectionFate| -> usize {
+        let count_in = |metrics: &'a TrialMetrics| metrics.connections_by_fate.get(&fate).copied();
+        all_metrics.clone().filter_map(count_in).sum()
     };
     let causes = [
-        (Fate::PodGone, "pod gone"),
-        (Fate::SlotChanged, "slot changed"),
-        (Fate::Unexplained, "unexplained"),
+        (ConnectionFate::PodGone, "pod gone"),
+        (ConnectionFate::SlotChanged, "slot changed"),
+        (ConnectionFate::Unexplained, "unexplained"),
     ];
     let total: usize =
-        count(Fate::Alive) + causes.iter().map(|(fate, _)| count(*fate)).sum::<usize>();
+        count(ConnectionFate::Alive) + causes.iter().map(|(fate, _)| count(*fate)).sum::<usize>();
     let causes = causes.map(|(fate, name)| (count(fate), name));
-    let told = causes.iter().filter(|(number, _)| *number > 0);
-    let told: Vec<_> = told
+    let nonzero_causes = causes.iter().filter(|(number, _)| *number > 0);
+    let cause_texts: Vec<_> = nonzero_causes
         .map(|(number, name)| format!("{number} {name}"))
         .collect();
-    match told.is_empty() {
+    match cause_texts.is_empty() {
         true => format!("0 of {total}"),
-        false => format!("{} of {total}", told.join(", ")),
+        false => format!("{} of {total}", cause_texts.join(", ")),
     }
 }
 
@@ -133,44 +160,52 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn run(gap: Option<u64>, broken: usize) -> Run {
-        Run {
-            fault: "node-off",
-            what: "node switched off",
-            nodes: 3,
-            outcome: Outcome {
-                pause: 0,
-                requests: 500,
-                lost: 60,
-                gap,
-                lossy: 700,
-                unowned: 600,
-                several: 0,
-                single_after: 0,
-                changes: 1,
-                connections: [(Fate::Alive, 30 - broken), (Fate::PodGone, broken)].into(),
-                calm: true,
+    fn node_off_run(gap: Option<u64>, broken: usize) -> FaultRun {
+        FaultRun {
+            fault_name: "node-off",
+            description: "node switched off",
+            node_count: 3,
+            metrics: TrialMetrics {
+                longest_flow_gap_ms: 0,
+                probes_after_fault: 500,
+                lost_probes: 60,
+                longest_gap_ms: gap,
+                time_to_last_loss_ms: 700,
+                no_owner_ms: 600,
+                multiple_owners_ms: 0,
+                time_to_single_owner_ms: 0,
+                owner_changes: 1,
+                connections_by_fate: [
+                    (ConnectionFate::Alive, 30 - broken),
+                    (ConnectionFate::PodGone, broken),
+                ]
+                .into(),
+                recovered: true,
             },
         }
     }
 
     #[test]
-    fn a_row_has_the_median_and_the_worst_of_all_runs() {
-        let runs = [run(Some(700), 4), run(Some(900), 6), run(Some(650), 0)];
-        let [row] = &rows(&runs)[..] else {
+    fn a_summary_row_shows_the_median_and_worst_value_of_all_runs() {
+        let runs = [
+            node_off_run(Some(700), 4),
+            node_off_run(Some(900), 6),
+            node_off_run(Some(650), 0),
+        ];
+        let [row] = &layer2_rows(&runs)[..] else {
             panic!("one row")
         };
         let expected = "node-off: node switched off, 3 nodes: runs 3; longest gap, ms 700 (900); \
                         requests lost 60; last loss after, ms 700; without an owner, ms 600; \
                         two owners, ms 0; one owner after, ms 0; changes of owner 1; \
                         connections broken 10 pod gone of 90";
-        assert_eq!(row.line(), expected);
+        assert_eq!(row.format_line(), expected);
     }
 
     #[test]
-    fn a_run_without_an_end_is_no_small_number() {
-        let runs = [run(Some(700), 0), run(None, 0)];
-        assert!(rows(&runs)[0].line().contains("(for ever)"));
-        assert!(line(&runs[1].outcome).starts_with("no answer any more"));
+    fn a_run_in_which_replies_never_resume_is_reported_as_an_infinite_gap() {
+        let runs = [node_off_run(Some(700), 0), node_off_run(None, 0)];
+        assert!(layer2_rows(&runs)[0].format_line().contains("(for ever)"));
+        assert!(format_run(&runs[1].metrics).starts_with("replies never resumed"));
     }
 }

@@ -1,223 +1,255 @@
-//! What is measured, each on a ground of its own.
+//! A candidate of the per-packet benchmarks, set up in its own network namespace.
 
 use anyhow::{Context, Result, ensure};
 use lb_common::{Algorithm, Family, Hook, Mode};
 
 use super::{
-    asked,
-    frames::{Frames, To},
-    generator::{ABORTED, Generator, NEXT, NEXT_FRAME, PASS, STUB_PASS, STUB_PASS_TC, STUB_TX, TX},
-    net::{self, BACKENDS, CLIENTS, FAR_PODS, Net, POD_PORT, PODS, PORT, STRANGERS},
-    netns::{Ground, feed},
-    node::{Node, Spec},
-    reached,
+    active_backend_count, active_service_count,
+    frames::{Destinations, FrameSpec},
+    generator::{
+        FrameGenerator, SINK_PROGRAM, STUB_PASS, STUB_PASS_TC, STUB_TX, TCX_NEXT, XDP_ABORTED,
+        XDP_PASS, XDP_TX,
+    },
+    net::{
+        self, CLIENT_SUBNET, DEFAULT_BACKEND_COUNT, LOCAL_POD_SUBNET, NON_SERVICE_POD_SUBNET,
+        POD_PORT, REMOTE_POD_SUBNET, SERVICE_PORT, Subnet,
+    },
+    netns::{NodeNamespace, run_with_stdin},
+    node::{NaruNode, NodeSpec},
 };
-use crate::{args::Size, kind::Kind, kubeproxy, layout::Watch};
+use crate::{args::ConfigSize, kind::CandidateKind, kubeproxy, layout::CaptureConfig};
 
-/// Which way packets go.
+/// The direction of the measured packets: from client to backend, or the replies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Direction {
     Forward,
     Reply,
 }
 
-/// The number of the first of those flows that only begin: beyond all others.
-const FIRST_FRESH: u32 = 1 << 24;
-/// And one more than that of the last.
-const END_FRESH: u32 = 1 << 30;
+/// The first flow number used to measure new flows. It lies above the numbers of all established
+/// flows.
+const NEW_FLOW_RANGE_START: u32 = 1 << 24;
+/// The exclusive upper limit of the flow numbers used to measure new flows.
+const NEW_FLOW_RANGE_END: u32 = 1 << 30;
 
-/// What a candidate is to have room for.
+/// The address family, configuration size and flow capacity with which a candidate is set up.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Setting {
+pub(crate) struct CandidateConfig {
     pub(crate) family: Family,
-    pub(crate) size: Size,
-    /// Flows at most, whose packets are measured.
-    pub(crate) most: u32,
-    /// Flows besides, which only begin.
-    pub(crate) fresh: u32,
+    pub(crate) size: ConfigSize,
+    /// Maximum number of established flows whose packets are measured.
+    pub(crate) max_established_flows: u32,
+    /// Number of additional flows that send only their first packet.
+    pub(crate) new_flows: u32,
 }
 
-/// Something to measure, and where.
+/// A forwarding implementation under test, with its network namespace and frame generator.
 pub(crate) struct Candidate {
-    pub(crate) kind: Kind,
+    pub(crate) kind: CandidateKind,
     family: Family,
-    size: Size,
-    ground: Ground,
-    generator: Generator,
-    node: Option<Node>,
-    /// How many flows have begun.
-    begun: u32,
-    /// The next one of those that only begin.
-    fresh: u32,
+    size: ConfigSize,
+    namespace: NodeNamespace,
+    generator: FrameGenerator,
+    naru: Option<NaruNode>,
+    /// Number of flows established so far.
+    established_flows: u32,
+    /// The next unused flow number for measuring new flows.
+    next_new_flow: u32,
 }
 
 // === impl Candidate ===
 
 impl Candidate {
-    /// Makes the ground and sets the candidate up on it.
-    pub(crate) fn new(kind: Kind, setting: Setting) -> Result<Self> {
-        let Setting {
+    /// Creates a network namespace and sets up the candidate and the frame generator in it.
+    pub(crate) fn new(kind: CandidateKind, config: CandidateConfig) -> Result<Self> {
+        let CandidateConfig {
             family,
             size,
-            most,
-            fresh,
-        } = setting;
+            max_established_flows,
+            new_flows,
+        } = config;
         let pods = match kind {
-            Kind::Naru(_, Mode::Local) => reached(size),
-            _ => BACKENDS,
+            CandidateKind::Naru(_, Mode::Local) => active_backend_count(size),
+            _ => DEFAULT_BACKEND_COUNT,
         };
-        let ground = Ground::build(pods)?;
-        let mut generator = Generator::load(most)?;
-        for end in ground.ends {
-            generator.attach(NEXT_FRAME, end)?;
+        let namespace = NodeNamespace::create_and_enter(pods)?;
+        let mut generator = FrameGenerator::load(max_established_flows)?;
+        for veth_peer in namespace.peer_ifindices {
+            generator.attach_xdp(SINK_PROGRAM, veth_peer)?;
         }
-        let proxied = || kubeproxy::Service {
-            vip: (net::vip(family), PORT).into(),
-            pods: (2..2 + BACKENDS)
-                .map(|n| (PODS.host(family, n), POD_PORT).into())
+        let kube_proxy_service = || kubeproxy::Service {
+            vip: (net::first_vip(family), SERVICE_PORT).into(),
+            pods: (2..2 + DEFAULT_BACKEND_COUNT)
+                .map(|n| (LOCAL_POD_SUBNET.host_address(family, n), POD_PORT).into())
                 .collect(),
-            local: true,
+            has_local_traffic_policy: true,
         };
         match (kind, family) {
-            (Kind::Nftables, _) => {
-                feed("nft", &["-f", "-"], &kubeproxy::nftables(&[proxied()]))?;
+            (CandidateKind::Nftables, _) => {
+                run_with_stdin(
+                    "nft",
+                    &["-f", "-"],
+                    &kubeproxy::nftables_ruleset(&[kube_proxy_service()]),
+                )?;
             }
-            (Kind::Iptables, Family::V4) => {
-                feed("iptables-restore", &[], &kubeproxy::iptables(&proxied()))?;
+            (CandidateKind::Iptables, Family::V4) => {
+                run_with_stdin(
+                    "iptables-restore",
+                    &[],
+                    &kubeproxy::iptables_ruleset(&kube_proxy_service()),
+                )?;
             }
-            (Kind::Iptables, Family::V6) => {
-                feed("ip6tables-restore", &[], &kubeproxy::iptables(&proxied()))?;
+            (CandidateKind::Iptables, Family::V6) => {
+                run_with_stdin(
+                    "ip6tables-restore",
+                    &[],
+                    &kubeproxy::iptables_ruleset(&kube_proxy_service()),
+                )?;
             }
             _ => {}
         }
-        let flows = most + fresh;
-        // With room: one that is refused would not be compared.
-        let room = (flows + flows / 8).max(1 << 17);
-        let served = match kind {
-            Kind::Naru(algorithm, mode) => Some((algorithm, mode, room)),
-            Kind::Stranger => Some((Algorithm::Maglev, Mode::Local, 1 << 17)),
+        let flows = max_established_flows + new_flows;
+        // Add headroom: a flow refused by a full table would distort the comparison.
+        let flow_capacity = (flows + flows / 8).max(1 << 17);
+        let naru_settings = match kind {
+            CandidateKind::Naru(algorithm, mode) => Some((algorithm, mode, flow_capacity)),
+            CandidateKind::NaruNonVip => Some((Algorithm::Maglev, Mode::Local, 1 << 17)),
             _ => None,
         };
         let name = format!("{}-{size}", kind.name());
-        let node = served.map(|(algorithm, mode, max_flows)| {
-            let spec = Spec {
+        let naru = naru_settings.map(|(algorithm, mode, max_flows)| {
+            let spec = NodeSpec {
                 algorithm,
                 mode,
                 family,
                 size,
                 max_flows,
             };
-            Node::new(&ground, &name, spec)
+            NaruNode::new(&namespace, &name, spec)
         });
-        let node = node.transpose()?;
-        if node.is_none() {
+        let naru = naru.transpose()?;
+        if naru.is_none() {
             let stub = match kind {
-                Kind::Tx => STUB_TX,
+                CandidateKind::XdpTx => STUB_TX,
                 _ => STUB_PASS,
             };
-            generator.attach(stub, ground.uplink)?;
+            generator.attach_xdp(stub, namespace.uplink_ifindex)?;
         }
-        // What comes from the pods meets no program of Naru's before the stack.
-        generator.attach(STUB_PASS, ground.pods)?;
-        ground.leave_alone()?;
+        // No Naru program sees packets from the pods before the network stack does.
+        generator.attach_xdp(STUB_PASS, namespace.pods_ifindex)?;
+        namespace.disable_gro()?;
         Ok(Self {
             kind,
             family,
             size,
-            ground,
+            namespace,
             generator,
-            node,
-            begun: 0,
-            fresh: FIRST_FRESH,
+            naru,
+            established_flows: 0,
+            next_new_flow: NEW_FLOW_RANGE_START,
         })
     }
 
-    /// Begins flows until there are so many, sees that each reaches a backend, and that its
-    /// replies come from the service.
-    pub(crate) fn begin(&mut self, flows: u32) -> Result<()> {
-        if self.kind.is_tracked() {
+    /// Establishes flows until there are `flows` of them. Checks that they reach a backend and that
+    /// replies come from the VIP.
+    pub(crate) fn establish_flows(&mut self, flows: u32) -> Result<()> {
+        if self.kind.uses_conntrack() {
             let path = "/proc/sys/net/netfilter/nf_conntrack_max";
             let text = std::fs::read_to_string(path).context(path)?;
             let max: u32 = text.trim().parse().context(path)?;
             ensure!(flows < max, "net.netfilter.nf_conntrack_max is {max}");
         }
-        if self.node.is_some() && flows > self.begun {
-            let opening = self.forward(64, true)?.in_turn(flows, self.begun);
-            let count = flows - self.begun;
-            self.live(Direction::Forward, &opening, count)?;
+        if self.naru.is_some() && flows > self.established_flows {
+            let syn_frames = self
+                .client_frames(64, true)?
+                .with_sequential_flows(flows, self.established_flows);
+            let count = flows - self.established_flows;
+            self.circulate_frames(Direction::Forward, &syn_frames, count)?;
         }
-        self.begun = self.begun.max(flows);
-        self.generator.watch(Watch::EACH, flows, false)?;
-        let following = self.forward(64, false)?.in_turn(flows, 0);
-        self.live(Direction::Forward, &following, flows)?;
-        if self.kind == Kind::Generator {
+        self.established_flows = self.established_flows.max(flows);
+        self.generator
+            .set_capture_mode(CaptureConfig::ALL_FRAMES, flows, false)?;
+        let ack_frames = self
+            .client_frames(64, false)?
+            .with_sequential_flows(flows, 0);
+        self.circulate_frames(Direction::Forward, &ack_frames, flows)?;
+        if self.kind == CandidateKind::GeneratorOnly {
             return Ok(());
         }
-        self.check_ends(flows)?;
-        if self.kind.has_replies() {
-            self.generator.watch(Watch::LAST, flows, true)?;
-            let replies = self.replies(64)?.in_turn(flows, 0);
-            self.live(Direction::Reply, &replies, flows)?;
-            let from = u32::from_be(self.generator.last()?.source);
+        self.check_flows_reach_backends(flows)?;
+        if self.kind.forwards_replies() {
+            self.generator
+                .set_capture_mode(CaptureConfig::LAST_FRAME, flows, true)?;
+            let replies = self.reply_frames(64)?.with_sequential_flows(flows, 0);
+            self.circulate_frames(Direction::Reply, &replies, flows)?;
+            let from = u32::from_be(self.generator.read_last_frame()?.source);
             ensure!(
-                !self.kind.is_served() || self.is_vip(from),
+                !self.kind.performs_dnat() || self.is_vip(from),
                 "{from:08x} is not the VIP"
             );
         }
-        self.generator.watch(Watch::NOTHING, flows, false)
+        self.generator
+            .set_capture_mode(CaptureConfig::COUNT_ONLY, flows, false)
     }
 
-    /// Sees that flows end at backends: a refusal, too, is a frame that arrives.
-    fn check_ends(&self, flows: u32) -> Result<()> {
-        let (family, reached) = (self.family, reached(self.size));
-        let ends = self.generator.some(flows)?;
-        let astray = ends.iter().filter(|seen| {
-            let to = u32::from_be(seen.destination);
-            match self.kind.reaches() {
-                Some(net) => !net.has_backend(family, to, reached),
+    /// Checks that at least 99 % of a sample of flows reach a backend. Counting frames is not
+    /// enough, because a rejection also arrives as a frame.
+    fn check_flows_reach_backends(&self, flows: u32) -> Result<()> {
+        let (family, backend_count) = (self.family, active_backend_count(self.size));
+        let captured = self.generator.sample_captured_frames(flows)?;
+        let misrouted = captured.iter().filter(|frame| {
+            let to = u32::from_be(frame.destination);
+            match self.kind.destination_subnet() {
+                Some(net) => !net.contains_backend(family, to, backend_count),
                 None => !self.is_vip(to),
             }
         });
-        let astray = astray.count();
-        let enough = astray * 100 <= ends.len();
-        ensure!(enough, "{astray} of {} flows reach no backend", ends.len());
+        let misrouted = misrouted.count();
+        let enough = misrouted * 100 <= captured.len();
+        ensure!(
+            enough,
+            "{misrouted} of {} flows reach no backend",
+            captured.len()
+        );
         Ok(())
     }
 
-    /// The nanoseconds that each of so many frames takes, from where it is made to where it
-    /// ends.
-    pub(crate) fn path(
+    /// Sends `count` frames of established flows through the full packet path. Returns the
+    /// nanoseconds per frame.
+    pub(crate) fn time_full_path(
         &mut self,
         direction: Direction,
-        size: usize,
+        frame_size: usize,
         flows: u32,
         count: u32,
     ) -> Result<f64> {
         let frames = match direction {
-            Direction::Forward => self.forward(size, false)?,
-            Direction::Reply => self.replies(size)?,
+            Direction::Forward => self.client_frames(frame_size, false)?,
+            Direction::Reply => self.reply_frames(frame_size)?,
         };
-        self.live(direction, &frames.shuffled(flows), count)
+        self.circulate_frames(direction, &frames.with_random_flows(flows), count)
     }
 
-    /// The nanoseconds that each of so many first packets of other flows takes, from where it
-    /// is made to where it ends.
-    pub(crate) fn begin_more(&mut self, count: u32) -> Result<f64> {
-        let first = self.fresh;
+    /// Sends the first packets of `count` new flows through the full packet path. Returns the
+    /// nanoseconds per packet.
+    pub(crate) fn time_new_flows(&mut self, count: u32) -> Result<f64> {
+        let first = self.next_new_flow;
         let end = first.saturating_add(count);
-        ensure!(end <= END_FRESH, "no more flows");
-        self.fresh = end;
-        let frames = self.forward(64, true)?.in_turn(END_FRESH, first);
-        self.live(Direction::Forward, &frames, count)
+        ensure!(end <= NEW_FLOW_RANGE_END, "flow numbers are exhausted");
+        self.next_new_flow = end;
+        let frames = self
+            .client_frames(64, true)?
+            .with_sequential_flows(NEW_FLOW_RANGE_END, first);
+        self.circulate_frames(Direction::Forward, &frames, count)
     }
 
-    fn is_vip(&self, tail: u32) -> bool {
-        net::is_vip(self.family, tail, asked(self.size))
+    fn is_vip(&self, low_bits: u32) -> bool {
+        net::is_vip(self.family, low_bits, active_service_count(self.size))
     }
 
-    /// The nanoseconds that each of so many frames takes in the program alone: with it, less those
-    /// with a stub in its place.
-    pub(crate) fn program(
+    /// Measures Naru's BPF program at `hook` in isolation. Returns its nanoseconds per frame minus
+    /// those of a stub program.
+    pub(crate) fn time_bpf_program(
         &mut self,
         hook: Hook,
         direction: Direction,
@@ -225,107 +257,133 @@ impl Candidate {
         count: u32,
     ) -> Result<f64> {
         let frames = match (hook, direction) {
-            // As XDP has left them.
-            (Hook::TcIngress, _) if self.kind.is_served() => {
-                Frames::forward(self.family, 64, To::Hosts(PODS, POD_PORT), false)
+            // TC ingress sees the frames after XDP has rewritten their destination.
+            (Hook::TcIngress, _) if self.kind.performs_dnat() => FrameSpec::client_packets(
+                self.family,
+                64,
+                Destinations::Hosts(LOCAL_POD_SUBNET, POD_PORT),
+                false,
+            ),
+            (_, Direction::Forward) => self.client_frames(64, false),
+            (_, Direction::Reply) => self.reply_frames(64),
+        };
+        let frames = frames?.with_random_flows(flows);
+        let (stub, expected_action) = match (hook, self.kind) {
+            (Hook::TcIngress | Hook::TcEgress, _) => (STUB_PASS_TC, TCX_NEXT),
+            (Hook::Xdp, CandidateKind::Naru(_, Mode::Local) | CandidateKind::NaruNonVip) => {
+                (STUB_TX, XDP_PASS)
             }
-            (_, Direction::Forward) => self.forward(64, false),
-            (_, Direction::Reply) => self.replies(64),
+            (Hook::Xdp, _) => (STUB_TX, XDP_TX),
         };
-        let frames = frames?.shuffled(flows);
-        let (stub, wanted) = match (hook, self.kind) {
-            (Hook::TcIngress | Hook::TcEgress, _) => (STUB_PASS_TC, NEXT),
-            (Hook::Xdp, Kind::Naru(_, Mode::Local) | Kind::Stranger) => (STUB_TX, PASS),
-            (Hook::Xdp, _) => (STUB_TX, TX),
-        };
-        let program = self.node.as_mut().context("no program")?.program(hook)?;
-        self.ground.enter()?;
-        let uplink = self.ground.uplink;
-        let stub = self.generator.stub(stub)?;
+        let program = self
+            .naru
+            .as_mut()
+            .context("the candidate has no BPF program")?
+            .program_fd(hook)?;
+        self.namespace.enter()?;
+        let uplink = self.namespace.uplink_ifindex;
+        let stub = self.generator.stub_program_fd(stub)?;
         let mut measure = |program| {
             let generator = &mut self.generator;
-            generator.run(hook, program, &frames, uplink, count)
+            generator.time_test_runs(hook, program, &frames, uplink, count)
         };
-        let (bare, _) = measure(&stub)?;
+        let (stub_time, _) = measure(&stub)?;
         let (time, action) = measure(&program)?;
-        // A refusal is shorter than the frame, which the generator then cannot make any more.
-        ensure!(action != ABORTED, "it has refused a frame");
+        // A rejection is shorter than the original frame, so the generator cannot write the next
+        // frame into the buffer and aborts.
+        ensure!(action != XDP_ABORTED, "the program rejected a frame");
         ensure!(
-            action == wanted,
-            "it makes {action} of a frame, not {wanted}"
+            action == expected_action,
+            "the program returned action {action}, expected {expected_action}"
         );
-        Ok(time - bare)
+        Ok(time - stub_time)
     }
 
-    /// Lets frames go their way, and sees that they arrive.
-    fn live(&mut self, direction: Direction, frames: &Frames, count: u32) -> Result<f64> {
-        self.ground.enter()?;
-        let [far, pods_far] = self.ground.ends;
-        let entry = if self.kind == Kind::Generator {
-            // Straight back to the far end.
-            self.ground.uplink
-        } else if direction == Direction::Reply && self.kind.sends_replies() {
-            pods_far
+    /// Circulates `count` frames through the candidate and checks that they arrive. Returns the
+    /// nanoseconds per frame.
+    fn circulate_frames(
+        &mut self,
+        direction: Direction,
+        frames: &FrameSpec,
+        count: u32,
+    ) -> Result<f64> {
+        self.namespace.enter()?;
+        let [uplink_peer, pods_peer] = self.namespace.peer_ifindices;
+        let tx_ifindex = if self.kind == CandidateKind::GeneratorOnly {
+            // Send from the uplink directly to its veth peer, bypassing the candidate.
+            self.namespace.uplink_ifindex
+        } else if direction == Direction::Reply && self.kind.has_replies_from_local_pods() {
+            pods_peer
         } else {
-            far
+            uplink_peer
         };
-        self.generator.circulate(self.family, frames, entry, count)
+        self.generator
+            .circulate_frames(self.family, frames, tx_ifindex, count)
     }
 
-    fn forward(&self, size: usize, syn: bool) -> Result<Frames> {
+    fn client_frames(&self, frame_size: usize, syn: bool) -> Result<FrameSpec> {
         let to = match self.kind {
-            Kind::Kernel | Kind::Stranger => To::Hosts(STRANGERS, PORT),
-            _ => To::Services(asked(self.size)),
+            CandidateKind::KernelForwarding | CandidateKind::NaruNonVip => {
+                Destinations::Hosts(NON_SERVICE_POD_SUBNET, SERVICE_PORT)
+            }
+            _ => Destinations::Services(active_service_count(self.size)),
         };
-        Frames::forward(self.family, size, to, syn)
+        FrameSpec::client_packets(self.family, frame_size, to, syn)
     }
 
-    fn replies(&self, size: usize) -> Result<Frames> {
+    fn reply_frames(&self, frame_size: usize) -> Result<FrameSpec> {
         let family = self.family;
-        let port = if self.kind.is_served() {
+        let port = if self.kind.performs_dnat() {
             POD_PORT
         } else {
-            PORT
+            SERVICE_PORT
         };
-        let from = self.kind.reaches().unwrap_or(net::LAN);
+        let from = self.kind.destination_subnet().unwrap_or(net::LAN_SUBNET);
         let to = match self.kind {
-            Kind::Naru(_, Mode::Nat) => net::snat(family),
-            _ => CLIENTS.host(family, 0),
+            CandidateKind::Naru(_, Mode::Nat) => net::snat_address(family),
+            _ => CLIENT_SUBNET.host_address(family, 0),
         };
-        Frames::replies(family, size, (from.first(family), port), to)
+        FrameSpec::reply_packets(
+            family,
+            frame_size,
+            (from.first_pod_address(family), port),
+            to,
+        )
     }
 }
 
-// === impl Kind ===
+// === impl CandidateKind ===
 
-impl Kind {
-    /// Whether every connection is in the kernel's table.
-    const fn is_tracked(self) -> bool {
+impl CandidateKind {
+    /// Returns whether the candidate creates a conntrack entry for every connection.
+    const fn uses_conntrack(self) -> bool {
         matches!(self, Self::Nftables | Self::Iptables)
     }
 
-    /// The network whose hosts clients reach in the end; none where frames go as they are.
-    const fn reaches(self) -> Option<Net> {
+    /// Returns the subnet of the hosts that client packets finally reach, or `None` if frames keep
+    /// the VIP as their destination.
+    const fn destination_subnet(self) -> Option<Subnet> {
         match self {
-            Self::Naru(_, Mode::Nat) => Some(FAR_PODS),
-            Self::Naru(_, Mode::Local) | Self::Nftables | Self::Iptables => Some(PODS),
-            Self::Kernel | Self::Stranger => Some(STRANGERS),
+            Self::Naru(_, Mode::Nat) => Some(REMOTE_POD_SUBNET),
+            Self::Naru(_, Mode::Local) | Self::Nftables | Self::Iptables => Some(LOCAL_POD_SUBNET),
+            Self::KernelForwarding | Self::NaruNonVip => Some(NON_SERVICE_POD_SUBNET),
             _ => None,
         }
     }
 
-    /// Whether there are replies for it to carry: with `dsr` they go another way.
-    pub(crate) const fn has_replies(self) -> bool {
-        !matches!(self, Self::Generator | Self::Naru(_, Mode::Dsr))
+    /// Returns whether replies pass through the candidate. With DSR they bypass it.
+    pub(crate) const fn forwards_replies(self) -> bool {
+        !matches!(self, Self::GeneratorOnly | Self::Naru(_, Mode::Dsr))
     }
 
-    /// Whether replies are of this node's own pods, which the stack sends.
-    const fn sends_replies(self) -> bool {
-        self.has_replies() && !matches!(self, Self::Tx | Self::Naru(_, Mode::Nat))
+    /// Returns whether replies come from pods on this node and are sent out by the network stack.
+    const fn has_replies_from_local_pods(self) -> bool {
+        self.forwards_replies() && !matches!(self, Self::XdpTx | Self::Naru(_, Mode::Nat))
     }
 
-    /// Whether somebody stands between client and host.
-    const fn is_served(self) -> bool {
-        self.reaches().is_some() && !matches!(self, Self::Kernel | Self::Stranger)
+    /// Returns whether the candidate translates the VIP to a backend address.
+    const fn performs_dnat(self) -> bool {
+        self.destination_subnet().is_some()
+            && !matches!(self, Self::KernelForwarding | Self::NaruNonVip)
     }
 }

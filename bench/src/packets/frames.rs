@@ -1,4 +1,4 @@
-//! The frames that are made: plans for the generator.
+//! Builds the frame templates and flow parameters that configure the eBPF frame generator.
 
 use std::net::IpAddr;
 
@@ -6,144 +6,165 @@ use anyhow::{Context, Result, ensure};
 use etherparse::PacketBuilder;
 use lb_common::Family;
 
-use super::net::{BACKENDS, CLIENTS, LINK, MAC, Net, OTHER, PORT, tail, transport, vip};
-use crate::layout::Plan;
+use super::net::{
+    CLIENT_SUBNET, DEFAULT_BACKEND_COUNT, ETHERNET_HEADER_LEN, NEIGHBOUR_MAC, NODE_MAC,
+    SERVICE_PORT, Subnet, first_vip, low_32_bits, transport_header_offset,
+};
+use crate::layout::GeneratorConfig;
 
-/// Bytes of a frame's check sequence, which a card adds.
-const CHECK: usize = 4;
+/// Length in bytes of the Ethernet frame check sequence, which a NIC would add.
+const FCS_LEN: usize = 4;
 
-/// Frames of one kind, and how long they are.
+/// Describes a stream of frames for the generator: header template, flow order and frame length.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Frames {
-    pub(crate) plan: Plan,
-    /// Bytes in memory.
-    pub(crate) len: usize,
+pub(crate) struct FrameSpec {
+    pub(crate) generator_config: GeneratorConfig,
+    /// Frame length in bytes, without the frame check sequence.
+    pub(crate) frame_len: usize,
 }
 
-/// Where clients' packets go.
+/// The destinations of the clients' packets.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum To {
-    /// Each of so many services in turn.
+pub(crate) enum Destinations {
+    /// The VIPs of this many services, assigned to flows in rotation.
     Services(u32),
-    /// Each of some hosts in turn, at this port.
-    Hosts(Net, u16),
+    /// Hosts of a subnet at the given port, assigned to flows in rotation.
+    Hosts(Subnet, u16),
 }
 
-impl Frames {
-    /// What clients send: their first packets, with `syn`, or those that follow. `size` is
-    /// that on the wire, in bytes; no frame is shorter than its headers.
-    pub(crate) fn forward(family: Family, size: usize, to: To, syn: bool) -> Result<Self> {
+impl FrameSpec {
+    /// Describes client packets: SYNs if `syn` is set, otherwise ACKs. `wire_size` is the frame
+    /// size on the wire in bytes; it is increased if the headers need more.
+    pub(crate) fn client_packets(
+        family: Family,
+        wire_size: usize,
+        to: Destinations,
+        syn: bool,
+    ) -> Result<Self> {
         let (first, port, destinations) = match to {
-            To::Services(count) => (vip(family), PORT, count),
-            To::Hosts(net, port) => (net.first(family), port, BACKENDS),
+            Destinations::Services(count) => (first_vip(family), SERVICE_PORT, count),
+            Destinations::Hosts(net, port) => {
+                (net.first_pod_address(family), port, DEFAULT_BACKEND_COUNT)
+            }
         };
-        let client = CLIENTS.host(family, 0);
-        let mut frames = Self::new(family, size, (client, 0), (first, port), syn)?;
-        frames.plan.port = transport(family) as u32;
-        frames.plan.first_source = tail(client);
-        // Above those that clients hardly use, see `LOW_PORTS`.
-        frames.plan.first_port = 1 << 15;
-        frames.plan.first_destination = tail(first);
-        frames.plan.destinations = destinations;
+        let client = CLIENT_SUBNET.host_address(family, 0);
+        let mut frames = Self::new(family, wire_size, (client, 0), (first, port), syn)?;
+        frames.generator_config.port_offset = transport_header_offset(family) as u32;
+        frames.generator_config.first_source = low_32_bits(client);
+        // Stay above the low source ports, which clients rarely use; see `MIN_STATELESS_PORT`.
+        frames.generator_config.first_port = 1 << 15;
+        frames.generator_config.first_destination = low_32_bits(first);
+        frames.generator_config.destination_count = destinations;
         Ok(frames)
     }
 
-    /// What comes back, from a network and port, to what the sink took for clients.
-    pub(crate) fn replies(
+    /// Describes replies to the client packets that the generator's sink has captured. `from`
+    /// supplies the source prefix and port, and `to` the destination prefix.
+    pub(crate) fn reply_packets(
         family: Family,
-        size: usize,
+        wire_size: usize,
         from: (IpAddr, u16),
         to: IpAddr,
     ) -> Result<Self> {
-        let mut frames = Self::new(family, size, from, (to, 0), false)?;
-        frames.plan.port = transport(family) as u32 + 2;
-        frames.plan.order = Plan::REPLIES;
+        let mut frames = Self::new(family, wire_size, from, (to, 0), false)?;
+        frames.generator_config.port_offset = transport_header_offset(family) as u32 + 2;
+        frames.generator_config.flow_order = GeneratorConfig::REPLIES;
         Ok(frames)
     }
 
-    /// The same for this many flows, in turn from flow `made` on.
-    pub(crate) fn in_turn(mut self, flows: u32, made: u32) -> Self {
-        self.plan.mask = flows - 1;
-        self.plan.made = made;
-        if self.plan.order == Plan::RANDOM {
-            self.plan.order = Plan::IN_TURN;
+    /// Makes the generator cycle through `flows` flows sequentially, starting at flow number
+    /// `first_flow`.
+    pub(crate) fn with_sequential_flows(mut self, flows: u32, first_flow: u32) -> Self {
+        self.generator_config.flow_mask = flows - 1;
+        self.generator_config.frames_generated = first_flow;
+        if self.generator_config.flow_order == GeneratorConfig::RANDOM {
+            self.generator_config.flow_order = GeneratorConfig::SEQUENTIAL;
         }
         self
     }
 
-    /// The same for this many flows; clients' at random.
-    pub(crate) fn shuffled(mut self, flows: u32) -> Self {
-        self.plan.mask = flows - 1;
+    /// Sets the number of flows. Client packets keep their default order, which picks flows at
+    /// random.
+    pub(crate) fn with_random_flows(mut self, flows: u32) -> Self {
+        self.generator_config.flow_mask = flows - 1;
         self
     }
 
     fn new(
         family: Family,
-        size: usize,
+        wire_size: usize,
         from: (IpAddr, u16),
         to: (IpAddr, u16),
         syn: bool,
     ) -> Result<Self> {
-        let headers = transport(family) + 20;
-        let len = (size - CHECK).max(headers.next_multiple_of(4));
-        let link = PacketBuilder::ethernet2(OTHER, MAC);
+        let headers_len = transport_header_offset(family) + 20;
+        let len = (wire_size - FCS_LEN).max(headers_len.next_multiple_of(4));
+        let ethernet = PacketBuilder::ethernet2(NEIGHBOUR_MAC, NODE_MAC);
         let ip = match (from.0, to.0) {
-            (IpAddr::V4(_), IpAddr::V4(_)) => link.ipv4([0; 4], [0; 4], 64),
+            (IpAddr::V4(_), IpAddr::V4(_)) => ethernet.ipv4([0; 4], [0; 4], 64),
             (IpAddr::V6(from), IpAddr::V6(to)) => {
                 let prefix = |mut bytes: [u8; 16]| {
                     bytes[12..].fill(0);
                     bytes
                 };
-                link.ipv6(prefix(from.octets()), prefix(to.octets()), 64)
+                ethernet.ipv6(prefix(from.octets()), prefix(to.octets()), 64)
             }
             (from, to) => anyhow::bail!("{from} and {to} are of two families"),
         };
         let tcp = ip.tcp(from.1, to.1, 1, 65_535);
         let tcp = if syn { tcp.syn() } else { tcp.ack(1) };
         let mut bytes = Vec::with_capacity(len);
-        tcp.write(&mut bytes, &vec![0; len - headers])?;
+        tcp.write(&mut bytes, &vec![0; len - headers_len])?;
         ensure!(
             bytes.len() == len,
             "a frame of {} bytes, not {len}",
             bytes.len()
         );
-        // The generator adds what is not there yet, and takes the complement.
-        let sum = |at: usize| -> Result<u32> {
-            let field = bytes.get(at..at + 2).context("no checksum")?;
+        // Recover the partial sum from a checksum field. The generator adds each flow's addresses
+        // and port, and takes the complement.
+        let partial_sum = |offset: usize| -> Result<u32> {
+            let field = bytes.get(offset..offset + 2).context("no checksum")?;
             Ok((!u16::from_ne_bytes(field.try_into()?)).into())
         };
         let (source, destination, ip_checksum) = match family {
-            Family::V4 => (LINK + 12, LINK + 16, LINK + 10),
-            Family::V6 => (LINK + 20, LINK + 36, 0),
+            Family::V4 => (
+                ETHERNET_HEADER_LEN + 12,
+                ETHERNET_HEADER_LEN + 16,
+                ETHERNET_HEADER_LEN + 10,
+            ),
+            Family::V6 => (ETHERNET_HEADER_LEN + 20, ETHERNET_HEADER_LEN + 36, 0),
         };
-        let tcp_checksum = transport(family) + 16;
-        let mut template = [0; Plan::WORDS];
+        let tcp_checksum = transport_header_offset(family) + 16;
+        let mut template = [0; GeneratorConfig::TEMPLATE_WORDS];
         for (word, bytes) in template.iter_mut().zip(bytes.chunks_exact(4)) {
             *word = u32::from_ne_bytes(bytes.try_into()?);
         }
-        let plan = Plan {
-            mask: 0,
-            order: Plan::RANDOM,
-            made: 0,
-            len: headers.next_multiple_of(4) as u32,
-            source: source as u32,
-            destination: destination as u32,
-            port: 0,
-            ip_checksum: ip_checksum as u32,
-            ip_sum: if ip_checksum == 0 {
+        let generator_config = GeneratorConfig {
+            flow_mask: 0,
+            flow_order: GeneratorConfig::RANDOM,
+            frames_generated: 0,
+            template_len: headers_len.next_multiple_of(4) as u32,
+            source_offset: source as u32,
+            destination_offset: destination as u32,
+            port_offset: 0,
+            ip_checksum_offset: ip_checksum as u32,
+            ip_partial_sum: if ip_checksum == 0 {
                 0
             } else {
-                sum(ip_checksum)?
+                partial_sum(ip_checksum)?
             },
-            tcp_checksum: tcp_checksum as u32,
-            tcp_sum: sum(tcp_checksum)?,
+            tcp_checksum_offset: tcp_checksum as u32,
+            tcp_partial_sum: partial_sum(tcp_checksum)?,
             first_source: 0,
             first_port: 0,
             first_destination: 0,
-            destinations: 1,
+            destination_count: 1,
             template,
         };
-        Ok(Self { plan, len })
+        Ok(Self {
+            generator_config,
+            frame_len: len,
+        })
     }
 }
 
@@ -152,50 +173,60 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    /// What the generator makes of a sum and what it adds.
-    fn folded(sum: u32, words: [u32; 2], port: u16) -> u16 {
+    /// Completes a checksum as the generator does: adds the address words and the port to the
+    /// partial sum, folds it and takes the complement.
+    fn finish_checksum(sum: u32, words: [u32; 2], port: u16) -> u16 {
         let halves = |word: u32| (word & 0xffff) + (word >> 16);
         let sum = sum + halves(words[0]) + halves(words[1]) + u32::from(port);
         !(halves(halves(sum)) as u16)
     }
 
     #[test]
-    fn checksums_are_those_of_the_whole_frame() {
+    fn checksums_completed_from_partial_sums_match_those_of_the_full_frame() {
         for family in [Family::V4, Family::V6] {
-            let frames = Frames::forward(family, 1400, To::Services(1), false).unwrap();
-            let plan = frames.plan;
-            let (source, destination, port) = plan.ends(40_000);
-            assert_eq!(source, tail(CLIENTS.host(family, 1)), "ports have run out");
-            let link = PacketBuilder::ethernet2(OTHER, MAC);
-            let ip = match (CLIENTS.host(family, 1), vip(family)) {
-                (IpAddr::V4(from), IpAddr::V4(to)) => link.ipv4(from.octets(), to.octets(), 64),
-                (IpAddr::V6(from), IpAddr::V6(to)) => link.ipv6(from.octets(), to.octets(), 64),
+            let frames =
+                FrameSpec::client_packets(family, 1400, Destinations::Services(1), false).unwrap();
+            let generator_config = frames.generator_config;
+            let (source, destination, port) = generator_config.flow_endpoints(40_000);
+            assert_eq!(
+                source,
+                low_32_bits(CLIENT_SUBNET.host_address(family, 1)),
+                "flow 40,000 uses the second client address"
+            );
+            let ethernet = PacketBuilder::ethernet2(NEIGHBOUR_MAC, NODE_MAC);
+            let ip = match (CLIENT_SUBNET.host_address(family, 1), first_vip(family)) {
+                (IpAddr::V4(from), IpAddr::V4(to)) => ethernet.ipv4(from.octets(), to.octets(), 64),
+                (IpAddr::V6(from), IpAddr::V6(to)) => ethernet.ipv6(from.octets(), to.octets(), 64),
                 _ => panic!("two families"),
             };
             let mut bytes = Vec::new();
-            let payload = vec![0; frames.len - transport(family) - 20];
-            let tcp = ip.tcp(port, PORT, 1, 65_535).ack(1);
+            let payload = vec![0; frames.frame_len - transport_header_offset(family) - 20];
+            let tcp = ip.tcp(port, SERVICE_PORT, 1, 65_535).ack(1);
             tcp.write(&mut bytes, &payload).unwrap();
-            let field = |at: u32| {
-                let at = at as usize;
-                u16::from_ne_bytes(bytes[at..at + 2].try_into().unwrap())
+            let field = |offset: u32| {
+                let offset = offset as usize;
+                u16::from_ne_bytes(bytes[offset..offset + 2].try_into().unwrap())
             };
             let words = [source.to_be(), destination.to_be()];
-            let tcp = folded(plan.tcp_sum, words, port.to_be());
-            assert_eq!(tcp, field(plan.tcp_checksum), "TCP over {family:?}");
+            let tcp = finish_checksum(generator_config.tcp_partial_sum, words, port.to_be());
+            assert_eq!(
+                tcp,
+                field(generator_config.tcp_checksum_offset),
+                "TCP over {family:?}"
+            );
             if family == Family::V4 {
-                let ip = folded(plan.ip_sum, words, 0);
-                assert_eq!(ip, field(plan.ip_checksum));
+                let ip = finish_checksum(generator_config.ip_partial_sum, words, 0);
+                assert_eq!(ip, field(generator_config.ip_checksum_offset));
             }
         }
     }
 
     #[test]
-    fn no_frame_is_shorter_than_its_headers() {
+    fn a_64_byte_frame_is_enlarged_if_its_headers_do_not_fit() {
         let len = |family| {
-            Frames::forward(family, 64, To::Services(1), true)
+            FrameSpec::client_packets(family, 64, Destinations::Services(1), true)
                 .unwrap()
-                .len
+                .frame_len
         };
         assert_eq!((len(Family::V4), len(Family::V6)), (60, 76));
     }

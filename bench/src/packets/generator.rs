@@ -1,4 +1,5 @@
-//! The generator of frames, and the stubs that nothing is cheaper than.
+//! Loads and controls the eBPF frame generator, and the minimal stub programs that serve as
+//! baselines.
 
 use std::{
     net::{SocketAddr, UdpSocket},
@@ -15,185 +16,199 @@ use aya::{
 use lb_common::{Family, Hook};
 use nix::sys::socket::{setsockopt, sockopt::UdpGsoSegment};
 
-use super::{frames::Frames, net};
+use super::{frames::FrameSpec, net};
 use crate::{
-    layout::{Plan, Seen, Watch},
+    layout::{CaptureConfig, CapturedFrame, GeneratorConfig},
     rounds::quantile,
 };
 
 static OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/naru-bench-ebpf"));
 
-/// Frames that circulate. One call can send so many of any length.
-const BATCH: usize = 32;
-/// The port of the datagrams that become these frames: nobody listens there.
-const DISCARD: u16 = 9;
-/// How many times `TIMES` has room for: one for each round of all frames.
-const STEPS: usize = 1 << 14;
-/// Parts of a program's test runs, each of which is timed.
-const PARTS: u32 = 16;
-/// Frames that do not move for so long are lost.
-const STALLED: Duration = Duration::from_millis(200);
+/// Number of frames in circulation. One UDP GSO send can carry this many segments of any frame
+/// length.
+const FRAMES_IN_FLIGHT: usize = 32;
+/// Destination port of the seed datagrams that become the first frames. No socket listens on it.
+const DISCARD_PORT: u16 = 9;
+/// Capacity of the `TIMES` map, which holds one timestamp per lap of the circulating frames.
+const MAX_TIMESTAMPS: usize = 1 << 14;
+/// Number of separately timed batches into which a program's test runs are split.
+const TEST_RUN_BATCHES: u32 = 16;
+/// If no frame arrives for this long, the remaining frames count as lost.
+const STALL_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// How many flows are looked at, to see where they go.
-const SAMPLE: u32 = 1 << 12;
+/// Number of flows that are sampled to check their destination.
+const SAMPLED_FLOWS: u32 = 1 << 12;
 
-const GENERATE: &str = "bench_generate";
-const GENERATE_TC: &str = "bench_generate_tc";
-/// Has the frames that arrive followed by others.
-pub(crate) const NEXT_FRAME: &str = "bench_next";
-/// A program that sends back whatever comes, and does nothing else.
+const XDP_GENERATOR_PROGRAM: &str = "bench_generate";
+const TC_GENERATOR_PROGRAM: &str = "bench_generate_tc";
+/// Name of the XDP program that counts each arriving frame and sends the next frame in its place.
+pub(crate) const SINK_PROGRAM: &str = "bench_next";
+/// Name of the stub XDP program that only returns `XDP_TX`.
 pub(crate) const STUB_TX: &str = "bench_tx";
-/// One that passes everything.
+/// Name of the stub XDP program that only returns `XDP_PASS`.
 pub(crate) const STUB_PASS: &str = "bench_pass";
-/// The same for TC.
+/// Name of the stub TC program that only returns `TC_ACT_OK`.
 pub(crate) const STUB_PASS_TC: &str = "bench_pass_tc";
 
-/// What becomes of a frame at XDP, by its number.
-pub(crate) const ABORTED: u32 = 0;
-/// See [`ABORTED`].
-pub(crate) const PASS: u32 = 2;
-/// See [`ABORTED`].
-pub(crate) const TX: u32 = 3;
-/// What becomes of a frame at TC that goes on to the next program: `TCX_NEXT`, -1.
-pub(crate) const NEXT: u32 = u32::MAX;
+/// The XDP action code that reports a program error.
+pub(crate) const XDP_ABORTED: u32 = 0;
+/// The XDP action code that passes the frame to the network stack.
+pub(crate) const XDP_PASS: u32 = 2;
+/// The XDP action code that sends the frame back out of the receiving interface.
+pub(crate) const XDP_TX: u32 = 3;
+/// The TC action code (-1) that passes the packet to the next program.
+pub(crate) const TCX_NEXT: u32 = u32::MAX;
 
-/// Writes frames, runs a candidate on each, and counts those that arrive.
-pub(crate) struct Generator {
+/// The loaded eBPF frame generator and its maps. It writes frames, runs a candidate on them and
+/// counts the frames that arrive.
+pub(crate) struct FrameGenerator {
     ebpf: Ebpf,
-    plan: Array<MapData, Plan>,
-    candidate: ProgramArray<MapData>,
-    classifier: ProgramArray<MapData>,
-    arrived: PerCpuArray<MapData, u64>,
-    left: Array<MapData, u32>,
-    entry: Array<MapData, u32>,
-    times: Array<MapData, [u64; STEPS]>,
-    watch: Array<MapData, Watch>,
-    seen: Array<MapData, Seen>,
-    last: Array<MapData, Seen>,
+    config: Array<MapData, GeneratorConfig>,
+    xdp_program_under_test: ProgramArray<MapData>,
+    tc_program_under_test: ProgramArray<MapData>,
+    arrived_frames: PerCpuArray<MapData, u64>,
+    remaining_frames: Array<MapData, u32>,
+    tx_ifindex: Array<MapData, u32>,
+    lap_timestamps: Array<MapData, [u64; MAX_TIMESTAMPS]>,
+    capture_config: Array<MapData, CaptureConfig>,
+    captured_frames: Array<MapData, CapturedFrame>,
+    last_captured_frame: Array<MapData, CapturedFrame>,
 }
 
-impl Generator {
-    /// Loads it for so many flows at most.
-    pub(crate) fn load(flows: u32) -> Result<Self> {
+impl FrameGenerator {
+    /// Loads the generator's programs, with capacity to capture one frame for each of `max_flows`
+    /// flows.
+    pub(crate) fn load(max_flows: u32) -> Result<Self> {
         let mut loader = EbpfLoader::new();
         let mut ebpf = loader
-            .map_max_entries("SEEN", flows)
+            .map_max_entries("SEEN", max_flows)
             .load(OBJECT)
             .context("loading the generator")?;
-        for name in [GENERATE, NEXT_FRAME, STUB_TX, STUB_PASS] {
+        for name in [XDP_GENERATOR_PROGRAM, SINK_PROGRAM, STUB_TX, STUB_PASS] {
             let program: &mut Xdp = ebpf.program_mut(name).context(name)?.try_into()?;
             program.load().with_context(|| format!("loading {name}"))?;
         }
-        for name in [GENERATE_TC, STUB_PASS_TC] {
+        for name in [TC_GENERATOR_PROGRAM, STUB_PASS_TC] {
             let program: &mut SchedClassifier = ebpf.program_mut(name).context(name)?.try_into()?;
             program.load().with_context(|| format!("loading {name}"))?;
         }
-        let mut take = |name: &'static str| ebpf.take_map(name).context(name);
+        let mut take_map = |name: &'static str| ebpf.take_map(name).context(name);
         Ok(Self {
-            plan: Array::try_from(take("PLAN")?)?,
-            candidate: ProgramArray::try_from(take("CANDIDATE")?)?,
-            classifier: ProgramArray::try_from(take("CLASSIFIER")?)?,
-            arrived: PerCpuArray::try_from(take("ARRIVED")?)?,
-            left: Array::try_from(take("LEFT")?)?,
-            entry: Array::try_from(take("ENTRY")?)?,
-            times: Array::try_from(take("TIMES")?)?,
-            watch: Array::try_from(take("WATCH")?)?,
-            seen: Array::try_from(take("SEEN")?)?,
-            last: Array::try_from(take("LAST")?)?,
+            config: Array::try_from(take_map("PLAN")?)?,
+            xdp_program_under_test: ProgramArray::try_from(take_map("CANDIDATE")?)?,
+            tc_program_under_test: ProgramArray::try_from(take_map("CLASSIFIER")?)?,
+            arrived_frames: PerCpuArray::try_from(take_map("ARRIVED")?)?,
+            remaining_frames: Array::try_from(take_map("LEFT")?)?,
+            tx_ifindex: Array::try_from(take_map("ENTRY")?)?,
+            lap_timestamps: Array::try_from(take_map("TIMES")?)?,
+            capture_config: Array::try_from(take_map("WATCH")?)?,
+            captured_frames: Array::try_from(take_map("SEEN")?)?,
+            last_captured_frame: Array::try_from(take_map("LAST")?)?,
             ebpf,
         })
     }
 
-    /// A stub, to be run as a candidate is.
-    pub(crate) fn stub(&self, name: &str) -> Result<ProgramFd> {
+    /// Returns the file descriptor of a stub program, so that it can be measured like a candidate.
+    pub(crate) fn stub_program_fd(&self, name: &str) -> Result<ProgramFd> {
         let program = self.ebpf.program(name).context("no such stub")?;
         Ok(program.fd()?.try_clone()?)
     }
 
-    /// Has a program meet what comes in by a device of this thread's namespace. Native XDP, without
-    /// which a veth device does not take what XDP sends to it.
-    pub(crate) fn attach(&mut self, name: &'static str, ifindex: u32) -> Result<()> {
+    /// Attaches an XDP program to an interface in the calling thread's network namespace. Uses
+    /// native mode, because a veth accepts frames sent by XDP only if it has a native XDP program.
+    pub(crate) fn attach_xdp(&mut self, name: &'static str, ifindex: u32) -> Result<()> {
         let program: &mut Xdp = self.ebpf.program_mut(name).context(name)?.try_into()?;
         let attached = program.attach_to_if_index(ifindex, XdpMode::Driver);
         attached.with_context(|| format!("attaching {name}"))?;
         Ok(())
     }
 
-    /// Lets so many frames go their way, one after the other in place of those that have
-    /// arrived. `entry` is the device that they are sent by. Gives the nanoseconds that each took.
+    /// Circulates `count` frames, sending a new frame through interface `tx_ifindex` for each frame
+    /// that arrives. Returns the nanoseconds per frame.
     ///
-    /// That is the time of a fast round of all frames, which nine out of ten exceed: what else runs on
-    /// this core disturbs many.
-    pub(crate) fn circulate(
+    /// The result is the 10th percentile over all laps, because other tasks on the same core slow
+    /// down many of them.
+    pub(crate) fn circulate_frames(
         &mut self,
         family: Family,
-        frames: &Frames,
-        entry: u32,
+        frames: &FrameSpec,
+        tx_ifindex: u32,
         count: u32,
     ) -> Result<f64> {
-        self.plan.set(0, frames.plan, 0)?;
-        self.entry.set(0, entry, 0)?;
-        let before = self.arrived()?;
-        self.left.set(0, count, 0)?;
-        begin(family, frames.len)?;
-        let (mut arrived, mut moved) = (0, Instant::now());
-        while arrived < u64::from(count) && moved.elapsed() < STALLED {
+        self.config.set(0, frames.generator_config, 0)?;
+        self.tx_ifindex.set(0, tx_ifindex, 0)?;
+        let before = self.count_arrived_frames()?;
+        self.remaining_frames.set(0, count, 0)?;
+        send_seed_datagrams(family, frames.frame_len)?;
+        let (mut arrived, mut last_progress) = (0, Instant::now());
+        while arrived < u64::from(count) && last_progress.elapsed() < STALL_TIMEOUT {
             sleep(Duration::from_millis(1));
-            let now = self.arrived()? - before;
-            if now > arrived {
-                (arrived, moved) = (now, Instant::now());
+            let total = self.count_arrived_frames()? - before;
+            if total > arrived {
+                (arrived, last_progress) = (total, Instant::now());
             }
         }
-        self.left.set(0, 0, 0)?;
-        // A few may be lost where the kernel drops them for a neighbour or a full queue.
+        self.remaining_frames.set(0, 0, 0)?;
+        // Tolerate 1 % loss: the kernel may drop frames for an unresolved neighbour or a full
+        // queue.
         let enough = u64::from(count) - u64::from(count) / 100;
         ensure!(arrived >= enough, "{arrived} of {count} frames arrived");
-        // The index is how many rounds were left, and falls with time.
-        let times = self.times.get(&0, 0)?;
-        let rounds = (count as usize / BATCH + 1).min(STEPS);
-        let each = times[1..rounds].windows(2);
-        let each = each.map(|it| it[0].saturating_sub(it[1]) as f64 / BATCH as f64);
-        Ok(quantile(&each.collect::<Vec<_>>(), 0.1))
+        // Timestamps are indexed by the number of remaining laps, so later ones have lower indices.
+        let timestamps = self.lap_timestamps.get(&0, 0)?;
+        let laps = (count as usize / FRAMES_IN_FLIGHT + 1).min(MAX_TIMESTAMPS);
+        let pairs = timestamps[1..laps].windows(2);
+        let frame_times =
+            pairs.map(|pair| pair[0].saturating_sub(pair[1]) as f64 / FRAMES_IN_FLIGHT as f64);
+        Ok(quantile(&frame_times.collect::<Vec<_>>(), 0.1))
     }
 
-    /// Runs a program on so many frames that come in by a device, and nothing comes of it. Gives
-    /// the nanoseconds that each took in a fast part of the runs, and what became of the last.
-    pub(crate) fn run(
+    /// Runs a program on `count` generated frames with `BPF_PROG_TEST_RUN`, as if they arrived on
+    /// `ifindex`. No frame is transmitted. Returns the nanoseconds per frame (10th percentile of
+    /// the batches) and the action for the last frame.
+    pub(crate) fn time_test_runs(
         &mut self,
         hook: Hook,
         candidate: &ProgramFd,
-        frames: &Frames,
+        frames: &FrameSpec,
         ifindex: u32,
         count: u32,
     ) -> Result<(f64, u32)> {
-        self.plan.set(0, frames.plan, 0)?;
-        // The kernel looks at the first one's Ethernet type before the generator runs.
-        let words = frames.plan.template.iter().flat_map(|it| it.to_ne_bytes());
-        let mut frame: Vec<u8> = words.take(frames.len).collect();
-        frame.resize(frames.len, 0);
+        self.config.set(0, frames.generator_config, 0)?;
+        // The kernel reads the EtherType of the input frame before the generator runs, so start
+        // with the template.
+        let template_bytes = frames
+            .generator_config
+            .template
+            .iter()
+            .flat_map(|word| word.to_ne_bytes());
+        let mut frame: Vec<u8> = template_bytes.take(frames.frame_len).collect();
+        frame.resize(frames.frame_len, 0);
         let context = match hook {
             Hook::Xdp => {
-                self.candidate.set(0, candidate, 0)?;
-                xdp_context(frames.len as u32, ifindex)
+                self.xdp_program_under_test.set(0, candidate, 0)?;
+                xdp_context(frames.frame_len as u32, ifindex)
             }
             Hook::TcIngress | Hook::TcEgress => {
-                self.classifier.set(0, candidate, 0)?;
+                self.tc_program_under_test.set(0, candidate, 0)?;
                 tc_context(ifindex)
             }
         };
-        let (mut times, mut action) = (Vec::new(), ABORTED);
-        for _ in 0..PARTS {
+        let (mut times, mut action) = (Vec::new(), XDP_ABORTED);
+        for _ in 0..TEST_RUN_BATCHES {
             let options = TestRunOptions {
                 data_in: Some(&frame),
                 ctx_in: Some(&context),
-                repeat: count / PARTS,
+                repeat: count / TEST_RUN_BATCHES,
                 ..TestRunOptions::new()
             };
             let program = |name| self.ebpf.program(name).context(name);
             let result = match hook {
-                Hook::Xdp => <&Xdp>::try_from(program(GENERATE)?)?.test_run(options)?,
+                Hook::Xdp => {
+                    <&Xdp>::try_from(program(XDP_GENERATOR_PROGRAM)?)?.test_run(options)?
+                }
                 Hook::TcIngress | Hook::TcEgress => {
-                    <&SchedClassifier>::try_from(program(GENERATE_TC)?)?.test_run(options)?
+                    <&SchedClassifier>::try_from(program(TC_GENERATOR_PROGRAM)?)?
+                        .test_run(options)?
                 }
             };
             times.push(result.duration.as_nanos() as f64);
@@ -202,57 +217,61 @@ impl Generator {
         Ok((quantile(&times, 0.1), action))
     }
 
-    /// How many frames have arrived since it was loaded.
-    pub(crate) fn arrived(&self) -> Result<u64> {
-        Ok(self.arrived.get(&0, 0)?.iter().sum())
+    /// Returns the number of frames that have arrived at the sink since the generator was loaded.
+    pub(crate) fn count_arrived_frames(&self) -> Result<u64> {
+        Ok(self.arrived_frames.get(&0, 0)?.iter().sum())
     }
 
-    /// What the sink takes down from now on, of this many flows.
-    pub(crate) fn watch(&mut self, what: u32, flows: u32, replies: bool) -> Result<()> {
-        let watch = Watch {
-            what,
-            taken: 0,
-            mask: flows - 1,
-            replies: replies.into(),
+    /// Sets the sink's capture mode (no frames, every frame or the last frame) for `flows` flows.
+    pub(crate) fn set_capture_mode(&mut self, mode: u32, flows: u32, replies: bool) -> Result<()> {
+        let config = CaptureConfig {
+            mode,
+            frames_captured: 0,
+            flow_mask: flows - 1,
+            frames_are_replies: replies.into(),
         };
-        Ok(self.watch.set(0, watch, 0)?)
+        Ok(self.capture_config.set(0, config, 0)?)
     }
 
-    /// The last frame that arrived.
-    pub(crate) fn last(&self) -> Result<Seen> {
-        let seen = self.last.get(&0, 0)?;
-        ensure!(seen.there == 1, "no frame arrived");
-        Ok(seen)
+    /// Returns the last frame that the sink captured. Fails if it captured none.
+    pub(crate) fn read_last_frame(&self) -> Result<CapturedFrame> {
+        let frame = self.last_captured_frame.get(&0, 0)?;
+        ensure!(frame.valid == 1, "no frame arrived");
+        Ok(frame)
     }
 
-    /// Some of the frames of so many flows that arrived, from all over them.
-    pub(crate) fn some(&self, flows: u32) -> Result<Vec<Seen>> {
-        let step = (flows / SAMPLE).max(1) as usize;
-        let places = (0..flows).step_by(step);
-        places.map(|place| Ok(self.seen.get(&place, 0)?)).collect()
+    /// Returns an evenly spaced sample of the frames captured for `flows` flows.
+    pub(crate) fn sample_captured_frames(&self, flows: u32) -> Result<Vec<CapturedFrame>> {
+        let step = (flows / SAMPLED_FLOWS).max(1) as usize;
+        let indices = (0..flows).step_by(step);
+        indices
+            .map(|index| Ok(self.captured_frames.get(&index, 0)?))
+            .collect()
     }
 }
 
-/// Sends the datagrams that become the first frames, to the far end of the uplink. They are of
-/// the frames' length. One call sends all, which the kernel takes apart: else the first one would
-/// already keep this core busy.
-fn begin(family: Family, len: usize) -> Result<()> {
-    let payload = len - net::transport(family) - 8;
-    let socket = UdpSocket::bind(SocketAddr::new(net::node(family), 0)).context("a socket")?;
-    setsockopt(&socket, UdpGsoSegment, &payload.try_into()?).context("segments")?;
-    let to = SocketAddr::new(net::router(family), DISCARD);
-    let sent = socket.send_to(&vec![0; payload * BATCH], to);
-    sent.context("the first frames")?;
+/// Sends the UDP datagrams that become the first circulating frames to the uplink's veth peer. Each
+/// has the length of a frame. A single GSO send emits them all; otherwise the first frame would
+/// already saturate this core.
+fn send_seed_datagrams(family: Family, frame_len: usize) -> Result<()> {
+    let payload = frame_len - net::transport_header_offset(family) - 8;
+    let socket = UdpSocket::bind(SocketAddr::new(net::node_address(family), 0))
+        .context("binding a UDP socket")?;
+    setsockopt(&socket, UdpGsoSegment, &payload.try_into()?).context("setting UDP_SEGMENT")?;
+    let to = SocketAddr::new(net::router_address(family), DISCARD_PORT);
+    let sent = socket.send_to(&vec![0; payload * FRAMES_IN_FLIGHT], to);
+    sent.context("sending the seed datagrams")?;
     Ok(())
 }
 
-/// `struct xdp_md`: data, data_end, data_meta, ingress_ifindex, rx_queue_index, egress_ifindex.
+/// Builds a `struct xdp_md` for a test run. Its fields are data, data_end, data_meta,
+/// ingress_ifindex, rx_queue_index and egress_ifindex.
 fn xdp_context(len: u32, ifindex: u32) -> Vec<u8> {
     let words = [0, len, 0, ifindex, 0, 0];
     words.into_iter().flat_map(u32::to_ne_bytes).collect()
 }
 
-/// `struct __sk_buff`, in which the eleventh word is the device.
+/// Builds a `struct __sk_buff` for a test run, with only `ifindex` (the eleventh 32-bit word) set.
 fn tc_context(ifindex: u32) -> Vec<u8> {
     let words = (0..48).map(|word| if word == 10 { ifindex } else { 0 });
     words.flat_map(u32::to_ne_bytes).collect()

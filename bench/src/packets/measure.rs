@@ -1,92 +1,109 @@
-//! What can be measured of a candidate.
+//! The per-packet measurements that can be taken of a candidate.
 
 use anyhow::Result;
 use lb_common::{Family, Hook, Mode};
 
 use super::candidate::{Candidate, Direction};
-use crate::kind::Kind;
+use crate::kind::CandidateKind;
 
-/// One thing to measure, in nanoseconds a packet.
+/// A kind of per-packet measurement. Each yields nanoseconds per packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Measure {
-    /// A round of the frames, with their bytes on the wire.
-    Path(Direction, usize),
-    /// The program alone, over what a stub costs in its place.
-    Program(Hook, Direction),
-    /// A round of flows' first packets.
-    Fresh,
+pub(crate) enum Measurement {
+    /// The full packet path for established flows, with the given frame size on the wire in bytes.
+    FullPath(Direction, usize),
+    /// Naru's BPF program in isolation, minus the time of a stub program.
+    ProgramOnly(Hook, Direction),
+    /// The full packet path for the first packet of new flows.
+    NewFlows,
 }
 
-/// Flows that begin in each round of [`Measure::Fresh`].
-pub(crate) const FRESH: u32 = 1 << 15;
+/// Number of flows created in each round of [`Measurement::NewFlows`].
+pub(crate) const NEW_FLOWS_PER_ROUND: u32 = 1 << 15;
 
-// === impl Measure ===
+// === impl Measurement ===
 
-impl Measure {
-    /// All there is to measure of known flows, with frames of these sizes.
-    pub(crate) fn all(sizes: &[u16]) -> Vec<Self> {
+impl Measurement {
+    /// Returns all measurements of established flows, with one full-path measurement per direction
+    /// and frame size.
+    pub(crate) fn all_for_established_flows(frame_sizes: &[u16]) -> Vec<Self> {
         let (forward, reply) = (Direction::Forward, Direction::Reply);
         let path = |direction| {
-            let sizes = sizes.iter().map(|size| usize::from(*size));
-            sizes.map(move |size| Self::Path(direction, size))
+            let sizes = frame_sizes.iter().map(|size| usize::from(*size));
+            sizes.map(move |size| Self::FullPath(direction, size))
         };
         let mut all: Vec<Self> = path(forward).chain(path(reply)).collect();
         all.extend([
-            Self::Program(Hook::Xdp, forward),
-            Self::Program(Hook::Xdp, reply),
-            Self::Program(Hook::TcIngress, forward),
-            Self::Program(Hook::TcEgress, reply),
+            Self::ProgramOnly(Hook::Xdp, forward),
+            Self::ProgramOnly(Hook::Xdp, reply),
+            Self::ProgramOnly(Hook::TcIngress, forward),
+            Self::ProgramOnly(Hook::TcEgress, reply),
         ]);
         all
     }
 
-    /// Whether there is such a thing to measure.
-    pub(crate) fn meets(self, kind: Kind) -> bool {
+    /// Returns whether this measurement applies to the given candidate.
+    pub(crate) fn applies_to(self, kind: CandidateKind) -> bool {
         match self {
-            Self::Path(Direction::Forward, _) | Self::Fresh => true,
-            Self::Path(Direction::Reply, _) => kind.has_replies(),
-            Self::Program(Hook::Xdp, Direction::Forward) => {
-                matches!(kind, Kind::Naru(..) | Kind::Stranger)
+            Self::FullPath(Direction::Forward, _) | Self::NewFlows => true,
+            Self::FullPath(Direction::Reply, _) => kind.forwards_replies(),
+            Self::ProgramOnly(Hook::Xdp, Direction::Forward) => {
+                matches!(kind, CandidateKind::Naru(..) | CandidateKind::NaruNonVip)
             }
-            Self::Program(Hook::Xdp, Direction::Reply) => matches!(kind, Kind::Naru(_, Mode::Nat)),
-            Self::Program(Hook::TcIngress | Hook::TcEgress, _) => {
-                matches!(kind, Kind::Naru(_, Mode::Local) | Kind::Stranger)
+            Self::ProgramOnly(Hook::Xdp, Direction::Reply) => {
+                matches!(kind, CandidateKind::Naru(_, Mode::Nat))
+            }
+            Self::ProgramOnly(Hook::TcIngress | Hook::TcEgress, _) => {
+                matches!(
+                    kind,
+                    CandidateKind::Naru(_, Mode::Local) | CandidateKind::NaruNonVip
+                )
             }
         }
     }
 
-    /// Measures once.
-    pub(crate) fn take(self, candidate: &mut Candidate, flows: u32, packets: u32) -> Result<f64> {
+    /// Takes one sample of this measurement. Returns nanoseconds per packet.
+    pub(crate) fn take_sample(
+        self,
+        candidate: &mut Candidate,
+        flows: u32,
+        packets: u32,
+    ) -> Result<f64> {
         match self {
-            Self::Path(direction, size) => candidate.path(direction, size, flows, packets),
-            Self::Program(hook, direction) => candidate.program(hook, direction, flows, packets),
-            Self::Fresh => candidate.begin_more(FRESH),
+            Self::FullPath(direction, size) => {
+                candidate.time_full_path(direction, size, flows, packets)
+            }
+            Self::ProgramOnly(hook, direction) => {
+                candidate.time_bpf_program(hook, direction, flows, packets)
+            }
+            Self::NewFlows => candidate.time_new_flows(NEW_FLOWS_PER_ROUND),
         }
     }
 
-    /// The file of its picture, where it has one.
-    pub(crate) fn picture(self, family: Family) -> Option<String> {
-        let family = label(family).trim_start_matches("IP");
+    /// Returns the file name of this measurement's chart, or `None` if it has no chart.
+    pub(crate) fn chart_file_name(self, family: Family) -> Option<String> {
+        let family = family_name(family).trim_start_matches("IP");
         match self {
-            Self::Path(Direction::Forward, size) => Some(format!("forward-{family}-{size}.svg")),
-            Self::Path(Direction::Reply, size) => Some(format!("reply-{family}-{size}.svg")),
-            Self::Program(..) | Self::Fresh => None,
+            Self::FullPath(Direction::Forward, size) => {
+                Some(format!("forward-{family}-{size}.svg"))
+            }
+            Self::FullPath(Direction::Reply, size) => Some(format!("reply-{family}-{size}.svg")),
+            Self::ProgramOnly(..) | Self::NewFlows => None,
         }
     }
 
-    /// The title of its table.
-    pub(crate) fn title(self, family: Family) -> String {
-        let family = label(family);
+    /// Returns the title of this measurement's result table.
+    pub(crate) fn table_title(self, family: Family) -> String {
+        let family = family_name(family);
         let towards = |direction| match direction {
             Direction::Forward => "to the pods",
             Direction::Reply => "replies",
         };
         match self {
-            Self::Path(direction, size) => {
+            Self::FullPath(direction, size) => {
                 let towards = towards(direction);
                 format!("The whole path, {towards}: {family}, {size} bytes")
             }
-            Self::Program(hook, direction) => {
+            Self::ProgramOnly(hook, direction) => {
                 let hook = match hook {
                     Hook::Xdp => "XDP",
                     Hook::TcIngress => "TC ingress",
@@ -95,13 +112,13 @@ impl Measure {
                 let towards = towards(direction);
                 format!("The program alone at {hook}, {towards}: {family}")
             }
-            Self::Fresh => format!("The whole path, first packets of flows: {family}, 64 bytes"),
+            Self::NewFlows => format!("The whole path, first packets of flows: {family}, 64 bytes"),
         }
     }
 }
 
-/// `IPv4` or `IPv6`.
-pub(crate) const fn label(family: Family) -> &'static str {
+/// Returns the name of an address family: `IPv4` or `IPv6`.
+pub(crate) const fn family_name(family: Family) -> &'static str {
     match family {
         Family::V4 => "IPv4",
         Family::V6 => "IPv6",

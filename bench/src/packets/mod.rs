@@ -1,6 +1,6 @@
-//! What a packet costs. Frames circulate between virtual cables, without a network card: where
-//! one has gone through the candidate, a program counts it, writes the headers of the next flow
-//! into it and sends it again.
+//! Measures the CPU time per packet. Frames circulate over veth pairs, without a NIC. After a frame
+//! has passed through the candidate, an XDP program counts it, rewrites its headers for the next
+//! flow and sends it again.
 
 mod candidate;
 mod frames;
@@ -20,77 +20,90 @@ use nix::{
 };
 
 use self::{
-    candidate::{Candidate, Direction, Setting},
-    measure::{FRESH, Measure, label},
+    candidate::{Candidate, CandidateConfig, Direction},
+    measure::{Measurement, NEW_FLOWS_PER_ROUND, family_name},
 };
 use crate::{
-    args::{Forward, Scale, Size},
-    kind::{Kind, is_wanted},
+    args::{ConfigSize, ForwardArgs, ScaleArgs},
+    kind::{CandidateKind, matches_only_filters},
     plot::{Bar, Chart},
     report::{Report, Row},
-    rounds::{self, Ratio, median, ratio, spread, tell, warn},
+    rounds::{
+        self, Ratio, half_interquartile_range, median, paired_ratio, print_progress, print_warning,
+    },
 };
 
-/// How many of a node's services packets go to, at most; others are only there.
-const ASKED: u32 = 10;
-/// Backends on the node at most: more than a node has pods.
-const MOST_LOCAL: u32 = 1_000;
+/// Maximum number of services that receive traffic. Any further services are configured but idle.
+const MAX_ACTIVE_SERVICES: u32 = 10;
+/// Maximum number of local backends, which is more than the pods of a real node.
+const MAX_LOCAL_BACKENDS: u32 = 1_000;
 const MODES: [Mode; 3] = [Mode::Dsr, Mode::Nat, Mode::Local];
-/// What many services may cost, against the first size.
-const MANY: f64 = 1.1;
+/// Naru's target: the maximum ratio of the per-packet time with 10,000 services to the time at the
+/// first (baseline) size.
+const MAX_SCALE_SLOWDOWN: f64 = 1.1;
 
-/// How often and how long.
+/// The number of measurement rounds, and of packets per candidate and round.
 #[derive(Clone, Copy)]
-struct Turns {
+struct RunLength {
     rounds: u32,
-    packets: u32,
+    packets_per_round: u32,
 }
 
-/// The nanoseconds a packet that each candidate took, by round; none where it was not measured.
-struct Taken {
-    measure: Measure,
-    times: Vec<Vec<f64>>,
+/// The samples of one measurement for all candidates.
+struct MeasurementSamples {
+    measurement: Measurement,
+    /// Nanoseconds per packet, indexed by candidate and then by round. Empty for a candidate that
+    /// was not measured.
+    ns_per_packet: Vec<Vec<f64>>,
 }
 
-/// All candidates over numbers of flows, for one service.
-pub(crate) fn forward(args: &Forward) -> Result<Report> {
-    let turns = Turns {
+/// Runs the `forward` benchmark: measures all selected candidates with one service at each flow
+/// count.
+pub(crate) fn run_forward_benchmark(args: &ForwardArgs) -> Result<Report> {
+    let run_length = RunLength {
         rounds: args.rounds,
-        packets: args.packets,
+        packets_per_round: args.packets,
     };
     let only = &args.common.only;
     let mut kinds = vec![
-        Kind::Tx,
-        Kind::Generator,
-        Kind::Kernel,
-        Kind::Nftables,
-        Kind::Iptables,
+        CandidateKind::XdpTx,
+        CandidateKind::GeneratorOnly,
+        CandidateKind::KernelForwarding,
+        CandidateKind::Nftables,
+        CandidateKind::Iptables,
     ];
-    kinds.extend(Kind::naru(&MODES).chain([Kind::Stranger]));
-    // All are compared with the first.
-    kinds.retain(|it| *it == Kind::Tx || is_wanted(only, &it.name()));
+    kinds.extend(CandidateKind::naru_variants(&MODES).chain([CandidateKind::NaruNonVip]));
+    // `XdpTx` is the baseline and is always measured.
+    kinds.retain(|kind| *kind == CandidateKind::XdpTx || matches_only_filters(only, &kind.name()));
     let mut report = Report::default();
-    // Of several numbers of flows the largest one that most candidates were measured at.
+    // Each chart shows the largest flow count among those at which the most candidates were
+    // measured.
     let mut charts: BTreeMap<String, (String, Vec<Bar>)> = BTreeMap::new();
-    apart(|| {
-        for family in families(&args.family) {
-            let size = Size {
+    run_on_pinned_thread(|| {
+        for family in address_families(&args.family) {
+            let size = ConfigSize {
                 services: 1,
-                backends: net::BACKENDS,
+                backends_per_service: net::DEFAULT_BACKEND_COUNT,
             };
-            let all: Vec<(Kind, Size)> = kinds.iter().map(|kind| (*kind, size)).collect();
-            let (flows, most) = ascending(&args.flows)?;
-            let mut candidates = set_up(&all, family, (most, 0))?;
+            let configs: Vec<(CandidateKind, ConfigSize)> =
+                kinds.iter().map(|kind| (*kind, size)).collect();
+            let (flows, max_flows) = sort_flow_counts(&args.flows)?;
+            let mut candidates = set_up_candidates(&configs, family, (max_flows, 0))?;
             for flows in flows {
-                for taken in take(&mut candidates, &Measure::all(&args.size), flows, turns) {
-                    let bars = rows(&mut report, &taken, &kinds, family, flows);
-                    let Some(name) = taken.measure.picture(family) else {
+                for samples in run_measurements(
+                    &mut candidates,
+                    &Measurement::all_for_established_flows(&args.size),
+                    flows,
+                    run_length,
+                ) {
+                    let bars = add_candidate_rows(&mut report, &samples, &kinds, family, flows);
+                    let Some(name) = samples.measurement.chart_file_name(family) else {
                         continue;
                     };
                     let chart = charts.entry(name).or_default();
                     if bars.len() >= chart.1.len() {
-                        let title = taken.measure.title(family);
-                        *chart = (format!("{title}, {} flows", short(flows)), bars);
+                        let title = samples.measurement.table_title(family);
+                        *chart = (format!("{title}, {} flows", format_flow_count(flows)), bars);
                     }
                 }
             }
@@ -100,89 +113,115 @@ pub(crate) fn forward(args: &Forward) -> Result<Report> {
     for (name, (title, bars)) in &charts {
         let chart = Chart {
             title,
-            axis: "nanoseconds a packet, one core",
+            axis_label: "nanoseconds per packet on one core",
             bars,
             ..Chart::default()
         };
-        report.draw(name, &chart)?;
+        report.add_chart(name, &chart)?;
     }
     Ok(report)
 }
 
-/// The rows of one measure at one number of flows, and the same as bars.
-fn rows(
+/// Adds one row per candidate to the report, for one measurement at one flow count. Returns the
+/// results as chart bars.
+fn add_candidate_rows(
     report: &mut Report,
-    taken: &Taken,
-    kinds: &[Kind],
+    samples: &MeasurementSamples,
+    kinds: &[CandidateKind],
     family: Family,
     flows: u32,
 ) -> Vec<Bar> {
-    let Taken { measure, times } = taken;
-    let of = |kind| {
-        let index = kinds.iter().position(|it| *it == kind)?;
-        times.get(index)
+    let MeasurementSamples {
+        measurement,
+        ns_per_packet,
+    } = samples;
+    let times_of = |kind| {
+        let index = kinds
+            .iter()
+            .position(|candidate_kind| *candidate_kind == kind)?;
+        ns_per_packet.get(index)
     };
-    let path = matches!(measure, Measure::Path(..));
+    let is_full_path = matches!(measurement, Measurement::FullPath(..));
     let mut bars = Vec::new();
-    for (kind, own) in kinds.iter().zip(times).filter(|(_, own)| !own.is_empty()) {
-        let to = |kind| ratio(own, of(kind)?).filter(|_| path).map(|it| it.middle);
-        let (ns, half) = (median(own), spread(own));
-        let mut text = format!("{ns:.0} ± {half:.0}");
-        let others = [
-            ("xdp_tx", Kind::Tx),
-            ("nftables", Kind::Nftables),
-            ("kernel", Kind::Kernel),
+    for (kind, candidate_times) in kinds
+        .iter()
+        .zip(ns_per_packet)
+        .filter(|(_, candidate_times)| !candidate_times.is_empty())
+    {
+        let ratio_to = |kind| {
+            paired_ratio(candidate_times, times_of(kind)?)
+                .filter(|_| is_full_path)
+                .map(|ratio| ratio.median)
+        };
+        let (ns, spread_ns) = (
+            median(candidate_times),
+            half_interquartile_range(candidate_times),
+        );
+        let mut text = format!("{ns:.0} ± {spread_ns:.0}");
+        let baselines = [
+            ("xdp_tx", CandidateKind::XdpTx),
+            ("nftables", CandidateKind::Nftables),
+            ("kernel", CandidateKind::KernelForwarding),
         ];
-        let others = others.map(|(name, kind)| (name, to(kind)));
-        if let Some(ratio) = others[0].1 {
-            let second = others[1].1.map_or(String::new(), |it| format!(", {it:.2}"));
-            text += &format!(" ({ratio:.2}{second})");
+        let baselines = baselines.map(|(name, kind)| (name, ratio_to(kind)));
+        if let Some(ratio) = baselines[0].1 {
+            let nftables_ratio = baselines[1]
+                .1
+                .map_or(String::new(), |ratio| format!(", {ratio:.2}"));
+            text += &format!(" ({ratio:.2}{nftables_ratio})");
         }
-        let mut row = Row::new(measure.title(family), kind.name())
-            .cell(short(flows), text)
-            .with("flows", flows)
-            .with("ns", ns)
-            .with("spread_ns", half);
-        for (other, ratio) in others {
+        let mut row = Row::new(measurement.table_title(family), kind.name())
+            .with_cell(format_flow_count(flows), text)
+            .with_json_value("flows", flows)
+            .with_json_value("ns", ns)
+            .with_json_value("spread_ns", spread_ns);
+        for (baseline, ratio) in baselines {
             if let Some(ratio) = ratio {
-                row = row.with(&format!("ratio_to_{other}"), ratio);
+                row = row.with_json_value(&format!("ratio_to_{baseline}"), ratio);
             }
         }
         report.rows.push(row);
-        bars.push(Bar::new(kind.name(), ns, ns - half, ns + half));
+        bars.push(Bar::new(kind.name(), ns, ns - spread_ns, ns + spread_ns));
     }
     bars
 }
 
-/// Naru in each mode and by each algorithm at all sizes, which take turns.
-pub(crate) fn sizes(args: &Scale, report: &mut Report) -> Result<()> {
-    let turns = Turns {
+/// Measures Naru's per-packet time at each configuration size, for every forwarding mode and
+/// algorithm. The sizes are interleaved within each round.
+pub(crate) fn measure_config_sizes(args: &ScaleArgs, report: &mut Report) -> Result<()> {
+    let run_length = RunLength {
         rounds: args.rounds,
-        packets: 1 << 18,
+        packets_per_round: 1 << 18,
     };
-    let measures = [
-        Measure::Path(Direction::Forward, 64),
-        Measure::Path(Direction::Reply, 64),
-        Measure::Program(Hook::Xdp, Direction::Forward),
-        Measure::Fresh,
+    let measurements = [
+        Measurement::FullPath(Direction::Forward, 64),
+        Measurement::FullPath(Direction::Reply, 64),
+        Measurement::ProgramOnly(Hook::Xdp, Direction::Forward),
+        Measurement::NewFlows,
     ];
-    let kinds = Kind::naru(&MODES).filter(|it| is_wanted(&args.common.only, &it.name()));
-    let kinds: Vec<Kind> = kinds.collect();
+    let kinds = CandidateKind::naru_variants(&MODES)
+        .filter(|kind| matches_only_filters(&args.common.only, &kind.name()));
+    let kinds: Vec<CandidateKind> = kinds.collect();
     let mut bars = Vec::new();
-    apart(|| {
-        for family in families(&args.family) {
+    run_on_pinned_thread(|| {
+        for family in address_families(&args.family) {
             for kind in &kinds {
-                let fits = |size: &Size| {
-                    !matches!(kind, Kind::Naru(_, Mode::Local)) || reached(*size) <= MOST_LOCAL
+                let fits = |size: &ConfigSize| {
+                    !matches!(kind, CandidateKind::Naru(_, Mode::Local))
+                        || active_backend_count(*size) <= MAX_LOCAL_BACKENDS
                 };
                 let sizes = args.sizes.iter().copied().filter(fits);
-                let all: Vec<_> = sizes.map(|size| (*kind, size)).collect();
-                let (flows, most) = ascending(&args.flows)?;
-                let fresh = FRESH * args.rounds * flows.len() as u32;
-                let mut candidates = set_up(&all, family, (most, fresh))?;
+                let configs: Vec<_> = sizes.map(|size| (*kind, size)).collect();
+                let (flows, max_flows) = sort_flow_counts(&args.flows)?;
+                let new_flows = NEW_FLOWS_PER_ROUND * args.rounds * flows.len() as u32;
+                let mut candidates = set_up_candidates(&configs, family, (max_flows, new_flows))?;
                 for flows in flows {
-                    for taken in take(&mut candidates, &measures, flows, turns) {
-                        bars.extend(size_rows(report, &taken, &all, family, flows));
+                    for samples in
+                        run_measurements(&mut candidates, &measurements, flows, run_length)
+                    {
+                        bars.extend(add_config_size_rows(
+                            report, &samples, &configs, family, flows,
+                        ));
                     }
                 }
             }
@@ -191,168 +230,204 @@ pub(crate) fn sizes(args: &Scale, report: &mut Report) -> Result<()> {
     })?;
     let chart = Chart {
         title: "A packet to one of ten services out of 10,000",
-        axis: "against ten services alone, with the interval of 95 %",
-        bound: Some(MANY),
+        axis_label: "time relative to ten services, with 95 % confidence interval",
+        target_line: Some(MAX_SCALE_SLOWDOWN),
         bars: &bars,
         ..Chart::default()
     };
-    report.draw("scale-services.svg", &chart)
+    report.add_chart("scale-services.svg", &chart)
 }
 
-/// The rows of one measure at all sizes, and bars where there are 10,000 services.
-fn size_rows(
+/// Adds one row per configuration size to the report. Returns chart bars for the forward path with
+/// 10,000 services.
+fn add_config_size_rows(
     report: &mut Report,
-    taken: &Taken,
-    all: &[(Kind, Size)],
+    samples: &MeasurementSamples,
+    configs: &[(CandidateKind, ConfigSize)],
     family: Family,
     flows: u32,
 ) -> Vec<Bar> {
-    let Taken { measure, times } = taken;
+    let MeasurementSamples {
+        measurement,
+        ns_per_packet,
+    } = samples;
     let mut bars = Vec::new();
-    for ((kind, size), own) in all.iter().zip(times) {
-        let Some(Ratio { middle, low, high }) = ratio(own, &times[0]) else {
+    for ((kind, size), candidate_times) in configs.iter().zip(ns_per_packet) {
+        let Some(Ratio {
+            median: middle,
+            interval_low,
+            interval_high,
+        }) = paired_ratio(candidate_times, &ns_per_packet[0])
+        else {
             continue;
         };
-        let (ns, half) = (median(own), spread(own));
-        let label = format!("{}, {} flows", kind.name(), short(flows));
-        let title = format!("{}, {} flows", measure.title(family), short(flows));
+        let (ns, spread_ns) = (
+            median(candidate_times),
+            half_interquartile_range(candidate_times),
+        );
+        let label = format!("{}, {} flows", kind.name(), format_flow_count(flows));
+        let title = format!(
+            "{}, {} flows",
+            measurement.table_title(family),
+            format_flow_count(flows)
+        );
         let row = Row::new(title, kind.name())
-            .cell(
+            .with_cell(
                 size.to_string(),
-                format!("{ns:.0} ± {half:.0} ({middle:.2})"),
+                format!("{ns:.0} ± {spread_ns:.0} ({middle:.2})"),
             )
-            .with("flows", flows)
-            .with("services", size.services)
-            .with("backends", size.backends)
-            .with("ns", ns)
-            .with("spread_ns", half)
-            .with("ratio_to_first", middle);
+            .with_json_value("flows", flows)
+            .with_json_value("services", size.services)
+            .with_json_value("backends", size.backends_per_service)
+            .with_json_value("ns", ns)
+            .with_json_value("spread_ns", spread_ns)
+            .with_json_value("ratio_to_first", middle);
         report.rows.push(row);
-        if size.services == 10_000 && *measure == Measure::Path(Direction::Forward, 64) {
-            let first = all[0].1;
-            let what =
-                format!("{label}: {size} costs {middle:.2} × {first}, wanted {MANY} at most");
-            report.bounds.push((what, middle <= MANY));
-            bars.push(Bar::new(label, middle, low, high));
+        if size.services == 10_000 && *measurement == Measurement::FullPath(Direction::Forward, 64)
+        {
+            let first = configs[0].1;
+            let description = format!(
+                "{label}: {size} costs {middle:.2} × {first}, target at most {MAX_SCALE_SLOWDOWN}"
+            );
+            report
+                .target_checks
+                .push((description, middle <= MAX_SCALE_SLOWDOWN));
+            bars.push(Bar::new(label, middle, interval_low, interval_high));
         }
     }
     bars
 }
 
-fn set_up(
-    all: &[(Kind, Size)],
+fn set_up_candidates(
+    configs: &[(CandidateKind, ConfigSize)],
     family: Family,
-    (most, fresh): (u32, u32),
+    (max_flows, new_flows): (u32, u32),
 ) -> Result<Vec<Candidate>> {
-    let set_up = |&(kind, size): &(Kind, Size)| {
+    let set_up = |&(kind, size): &(CandidateKind, ConfigSize)| {
         let name = format!("{}, {size}", kind.name());
-        tell(&format!("{}: setting up {name}", label(family)));
-        let setting = Setting {
+        print_progress(&format!("{}: setting up {name}", family_name(family)));
+        let capacity = CandidateConfig {
             family,
             size,
-            most,
-            fresh,
+            max_established_flows: max_flows,
+            new_flows,
         };
-        Candidate::new(kind, setting).with_context(|| name)
+        Candidate::new(kind, capacity).with_context(|| name)
     };
-    all.iter().map(set_up).collect()
+    configs.iter().map(set_up).collect()
 }
 
-/// Begins so many flows with all candidates and lets them take turns. Whoever cannot is reported
-/// and left out.
-fn take(
+/// Establishes `flows` flows on each candidate, then takes every measurement in interleaved rounds.
+/// A candidate that fails is reported and skipped.
+fn run_measurements(
     candidates: &mut [Candidate],
-    measures: &[Measure],
+    measurements: &[Measurement],
     flows: u32,
-    turns: Turns,
-) -> Vec<Taken> {
-    let what = format!("{} flows", short(flows));
-    let begin = |candidate: &mut Candidate| {
-        tell(&format!(
-            "{what}: beginning them with {}",
+    run_length: RunLength,
+) -> Vec<MeasurementSamples> {
+    let description = format!("{} flows", format_flow_count(flows));
+    let establish = |candidate: &mut Candidate| {
+        print_progress(&format!(
+            "{description}: establishing flows on {}",
             candidate.kind.name()
         ));
-        let begun = candidate.begin(flows);
-        if let Err(error) = &begun {
-            warn(&format!("{what}: no {}: {error:#}", candidate.kind.name()));
+        let result = candidate.establish_flows(flows);
+        if let Err(error) = &result {
+            print_warning(&format!(
+                "{description}: skipping {}: {error:#}",
+                candidate.kind.name()
+            ));
         }
-        begun.is_ok()
+        result.is_ok()
     };
-    let ready: Vec<bool> = candidates.iter_mut().map(begin).collect();
-    let take = |&measure: &Measure| {
-        let all = candidates.iter_mut().enumerate();
-        let able = all.filter(|(index, it)| ready[*index] && measure.meets(it.kind));
-        let (places, mut able): (Vec<usize>, Vec<&mut Candidate>) = able.unzip();
-        let what = format!("{what}, {}", measure.title(Family::V4));
-        let taken = rounds::run(&what, turns.rounds, &mut able, |it| {
-            let taken = measure.take(it, flows, turns.packets);
-            taken.with_context(|| it.kind.name())
-        });
+    let ready: Vec<bool> = candidates.iter_mut().map(establish).collect();
+    let run_measurement = |&measurement: &Measurement| {
+        let indexed = candidates.iter_mut().enumerate();
+        let eligible = indexed
+            .filter(|(index, candidate)| ready[*index] && measurement.applies_to(candidate.kind));
+        let (indices, mut eligible): (Vec<usize>, Vec<&mut Candidate>) = eligible.unzip();
+        let description = format!("{description}, {}", measurement.table_title(Family::V4));
+        let samples = rounds::measure_interleaved(
+            &description,
+            run_length.rounds,
+            &mut eligible,
+            |candidate| {
+                let sample =
+                    measurement.take_sample(candidate, flows, run_length.packets_per_round);
+                sample.with_context(|| candidate.kind.name())
+            },
+        );
         let mut times = vec![Vec::new(); ready.len()];
-        for (place, taken) in places.into_iter().zip(taken) {
-            times[place] = taken;
+        for (index, samples) in indices.into_iter().zip(samples) {
+            times[index] = samples;
         }
-        Taken { measure, times }
+        MeasurementSamples {
+            measurement,
+            ns_per_packet: times,
+        }
     };
-    measures.iter().map(take).collect()
+    measurements.iter().map(run_measurement).collect()
 }
 
-/// Runs this in a thread of its own, on one core: softirqs run where they are raised, so the
-/// whole path does. The namespaces that the thread enters are left with it.
-fn apart<T: Send>(run: impl FnOnce() -> Result<T> + Send) -> Result<T> {
-    node::sweep()?;
+/// Runs `run` in a new thread pinned to one core. Softirqs run on the core that raises them, so the
+/// whole packet path stays on that core. The separate thread also keeps namespace changes away from
+/// the caller.
+fn run_on_pinned_thread<T: Send>(run: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+    node::remove_stale_pin_dirs()?;
     let run = || {
-        stay_on_one_core()?;
+        pin_to_one_core()?;
         run()
     };
-    let ended = std::thread::scope(|scope| scope.spawn(run).join());
-    ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    let joined = std::thread::scope(|scope| scope.spawn(run).join());
+    joined.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-fn stay_on_one_core() -> Result<()> {
-    let this = Pid::from_raw(0);
-    let allowed = sched_getaffinity(this)?;
-    // The last one: interrupts go to the first, mostly.
+fn pin_to_one_core() -> Result<()> {
+    let this_thread = Pid::from_raw(0);
+    let allowed = sched_getaffinity(this_thread)?;
+    // Use the last allowed core, because most interrupts go to the first.
     for cpu in (0..CpuSet::count()).rev() {
         if allowed.is_set(cpu)? {
-            let mut only = CpuSet::new();
-            only.set(cpu)?;
-            return Ok(sched_setaffinity(this, &only)?);
+            let mut single_cpu = CpuSet::new();
+            single_cpu.set(cpu)?;
+            return Ok(sched_setaffinity(this_thread, &single_cpu)?);
         }
     }
     bail!("no core to run on")
 }
 
-/// Numbers of flows, each of which adds to the one before, and the last.
-fn ascending(flows: &[u32]) -> Result<(Vec<u32>, u32)> {
+/// Returns the distinct flow counts in ascending order, so that each step only adds flows, and the
+/// largest count.
+fn sort_flow_counts(flows: &[u32]) -> Result<(Vec<u32>, u32)> {
     let mut flows = flows.to_vec();
     flows.sort_unstable();
     flows.dedup();
-    let most = flows.last().copied().unwrap_or_default();
-    ensure!(most > 0, "no number of flows");
-    Ok((flows, most))
+    let max_flows = flows.last().copied().unwrap_or_default();
+    ensure!(max_flows > 0, "no flow count was given");
+    Ok((flows, max_flows))
 }
 
-/// The families of these numbers, 4 or 6.
-fn families(numbers: &[u8]) -> impl Iterator<Item = Family> + '_ {
-    numbers.iter().map(|family| match family {
+/// Converts IP version numbers (4 or 6) to address families.
+fn address_families(ip_versions: &[u8]) -> impl Iterator<Item = Family> + '_ {
+    ip_versions.iter().map(|family| match family {
         6 => Family::V6,
         _ => Family::V4,
     })
 }
 
-/// How many services packets go to, the first ones.
-fn asked(size: Size) -> u32 {
-    size.services.min(ASKED)
+/// Returns the number of services that receive traffic. These are the first services of the
+/// configuration.
+fn active_service_count(size: ConfigSize) -> u32 {
+    size.services.min(MAX_ACTIVE_SERVICES)
 }
 
-/// How many backends those have.
-fn reached(size: Size) -> u32 {
-    asked(size) * size.backends
+/// Returns the total number of backends of the services that receive traffic.
+fn active_backend_count(size: ConfigSize) -> u32 {
+    active_service_count(size) * size.backends_per_service
 }
 
-/// A number of flows, as people say it.
-fn short(flows: u32) -> String {
+/// Formats a flow count with a binary suffix, such as `128k` or `1M`.
+fn format_flow_count(flows: u32) -> String {
     match flows {
         0..1024 => flows.to_string(),
         1024..0x10_0000 => format!("{}k", flows >> 10),

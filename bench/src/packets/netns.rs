@@ -1,4 +1,5 @@
-//! Where a candidate runs: a network namespace of its own with a node's devices.
+//! Creates the network namespace in which a candidate runs, with the interfaces and routes of a
+//! node.
 
 use std::{
     fs::{self, File},
@@ -13,33 +14,39 @@ use nix::{
     sched::{CloneFlags, setns, unshare},
 };
 
-use super::net::{self, BACKENDS, CLIENTS, FAR_PODS, MAC, OTHER, PEER, PODS, STRANGERS};
+use super::net::{
+    self, CLIENT_SUBNET, DEFAULT_BACKEND_COUNT, LOCAL_POD_SUBNET, NEIGHBOUR_MAC, NODE_MAC,
+    NON_SERVICE_POD_SUBNET, PEER_NODE_MAC, REMOTE_POD_SUBNET,
+};
 
-/// The device to the LAN.
+/// Name of the interface that faces the LAN.
 pub(crate) const UPLINK: &str = "uplink";
 
-/// A namespace and its devices, by index. It goes with the last who is in it.
-pub(crate) struct Ground {
-    namespace: File,
-    /// The device to the LAN.
-    pub(crate) uplink: u32,
-    /// The device to the pods.
-    pub(crate) pods: u32,
-    /// The other ends of both, where frames are made and arrive.
-    pub(crate) ends: [u32; 2],
+/// A candidate's network namespace and the indices of its interfaces. The kernel removes the
+/// namespace when its last user is gone.
+pub(crate) struct NodeNamespace {
+    namespace_file: File,
+    /// Index of the interface that faces the LAN.
+    pub(crate) uplink_ifindex: u32,
+    /// Index of the interface that faces the pods.
+    pub(crate) pods_ifindex: u32,
+    /// Indices of the veth peers of the uplink and the pod interface, where the generator sends and
+    /// receives frames.
+    pub(crate) peer_ifindices: [u32; 2],
 }
 
-/// What is set in the namespace, and why.
-const SETTINGS: [(&str, &str); 8] = [
+/// The sysctls that are set in each candidate's namespace.
+const SYSCTLS: [(&str, &str); 8] = [
     ("net/ipv4/conf/all/forwarding", "1"),
     ("net/ipv6/conf/all/forwarding", "1"),
-    // Routes are asked for in one direction only, as where clients come from anywhere.
+    // Disable reverse-path filtering and its second route lookup, as on a node whose clients can be
+    // anywhere.
     ("net/ipv4/conf/all/rp_filter", "0"),
     ("net/ipv4/conf/default/rp_filter", "0"),
     ("net/ipv6/conf/default/accept_dad", "0"),
-    // A network card has checked the checksum already.
+    // On real hardware, the NIC has already verified the checksum.
     ("net/netfilter/nf_conntrack_checksum", "0"),
-    // Flows rest while others are measured.
+    // Conntrack entries must not expire while other candidates are being measured.
     (
         "net/netfilter/nf_conntrack_tcp_timeout_max_retrans",
         "86400",
@@ -50,102 +57,113 @@ const SETTINGS: [(&str, &str); 8] = [
     ),
 ];
 
-impl Ground {
-    /// Makes a namespace with so many pods, and enters it.
-    pub(crate) fn build(pods: u32) -> Result<Self> {
-        unshare(CloneFlags::CLONE_NEWNET).context("a network namespace of its own; run as root")?;
-        for (name, value) in SETTINGS {
+impl NodeNamespace {
+    /// Creates a network namespace with neighbour entries for `pod_count` pods, and moves the
+    /// calling thread into it.
+    pub(crate) fn create_and_enter(pod_count: u32) -> Result<Self> {
+        unshare(CloneFlags::CLONE_NEWNET)
+            .context("cannot create a network namespace; run as root")?;
+        for (name, value) in SYSCTLS {
             let path = format!("/proc/sys/{name}");
             fs::write(&path, value).context(path)?;
         }
-        feed("ip", &["-batch", "-"], &script(pods))?;
+        run_with_stdin("ip", &["-batch", "-"], &ip_batch_script(pod_count))?;
         let path = "/proc/thread-self/ns/net";
         let index = |name: &str| if_nametoindex(name).with_context(|| name.to_owned());
         Ok(Self {
-            namespace: File::open(path).context(path)?,
-            uplink: index(UPLINK)?,
-            pods: index("pods")?,
-            ends: [index("far")?, index("pods-far")?],
+            namespace_file: File::open(path).context(path)?,
+            uplink_ifindex: index(UPLINK)?,
+            pods_ifindex: index("pods")?,
+            peer_ifindices: [index("far")?, index("pods-far")?],
         })
     }
 
-    /// Goes back into it.
+    /// Moves the calling thread into this network namespace.
     pub(crate) fn enter(&self) -> Result<()> {
-        setns(&self.namespace, CloneFlags::CLONE_NEWNET).context("entering a namespace")
+        setns(&self.namespace_file, CloneFlags::CLONE_NEWNET).context("entering a namespace")
     }
 
-    /// Has the stack take each packet by itself, after programs were attached: XDP on a veth
-    /// device turns GRO on.
-    pub(crate) fn leave_alone(&self) -> Result<()> {
+    /// Disables GRO, so that the stack processes each packet separately. Call this after attaching
+    /// the programs, because attaching XDP to a veth enables GRO.
+    pub(crate) fn disable_gro(&self) -> Result<()> {
         ["uplink", "pods"]
             .into_iter()
-            .try_for_each(|device| feed("ethtool", &["-K", device, "gro", "off"], ""))
+            .try_for_each(|device| run_with_stdin("ethtool", &["-K", device, "gro", "off"], ""))
     }
 }
 
-/// What `ip` is to make.
-fn script(pods: u32) -> String {
-    let text = |mac: [u8; 6]| mac.map(|byte| format!("{byte:02x}")).join(":");
-    let (mac, other) = (text(MAC), text(OTHER));
+/// Returns the `ip -batch` script that creates the namespace's veth pairs, addresses, neighbours
+/// and routes.
+fn ip_batch_script(pod_count: u32) -> String {
+    let format_mac = |mac: [u8; 6]| mac.map(|byte| format!("{byte:02x}")).join(":");
+    let (mac, peer_mac) = (format_mac(NODE_MAC), format_mac(NEIGHBOUR_MAC));
     let mut script = "link set lo up\n".to_owned();
-    for (near, far) in [(UPLINK, "far"), ("pods", "pods-far")] {
+    for (device, veth_peer) in [(UPLINK, "far"), ("pods", "pods-far")] {
         script += &format!(
-            "link add {near} address {mac} type veth peer name {far} address {other}
-             link set {near} addrgenmode none up
-             link set {far} addrgenmode none up\n"
+            "link add {device} address {mac} type veth peer name {veth_peer} address {peer_mac}
+             link set {device} addrgenmode none up
+             link set {veth_peer} addrgenmode none up\n"
         );
     }
     for family in [Family::V4, Family::V6] {
-        // There is room for a thousand pods and more.
-        let (host, pod_net, clients, far_pods, flags) = match family {
+        // The pod subnets are large enough for more than a thousand pods.
+        let (lan_prefix_len, pod_prefix_len, clients, remote_prefix_len, flags) = match family {
             Family::V4 => (24, 20, "10.0.0.0/8".to_owned(), 12, ""),
             Family::V6 => (
                 64,
                 64,
-                format!("{}/32", CLIENTS.host(family, 0)),
+                format!("{}/32", CLIENT_SUBNET.host_address(family, 0)),
                 32,
                 "nodad",
             ),
         };
-        let (node, router, peer) = (net::node(family), net::router(family), net::peer(family));
-        let far = FAR_PODS.host(family, 0);
-        script += &format!(
-            "addr add {node}/{host} dev {UPLINK} {flags}
-             neigh add {router} lladdr {other} dev {UPLINK} nud permanent
-             neigh add {peer} lladdr {} dev {UPLINK} nud permanent\n",
-            text(PEER)
+        let (node, router, peer) = (
+            net::node_address(family),
+            net::router_address(family),
+            net::peer_node_address(family),
         );
-        for (net, count) in [(PODS, pods), (STRANGERS, BACKENDS)] {
-            let own = net.host(family, 1);
-            script += &format!("addr add {own}/{pod_net} dev pods {flags}\n");
+        let remote_pods = REMOTE_POD_SUBNET.host_address(family, 0);
+        script += &format!(
+            "addr add {node}/{lan_prefix_len} dev {UPLINK} {flags}
+             neigh add {router} lladdr {peer_mac} dev {UPLINK} nud permanent
+             neigh add {peer} lladdr {} dev {UPLINK} nud permanent\n",
+            format_mac(PEER_NODE_MAC)
+        );
+        for (net, count) in [
+            (LOCAL_POD_SUBNET, pod_count),
+            (NON_SERVICE_POD_SUBNET, DEFAULT_BACKEND_COUNT),
+        ] {
+            let gateway = net.host_address(family, 1);
+            script += &format!("addr add {gateway}/{pod_prefix_len} dev pods {flags}\n");
             for n in 2..2 + count {
-                let pod = net.host(family, n);
-                script += &format!("neigh add {pod} lladdr {other} dev pods nud permanent\n");
+                let pod = net.host_address(family, n);
+                script += &format!("neigh add {pod} lladdr {peer_mac} dev pods nud permanent\n");
             }
         }
         script += &format!(
             "route add {clients} via {router}
-             route add {far}/{far_pods} via {peer}\n"
+             route add {remote_pods}/{remote_prefix_len} via {peer}\n"
         );
     }
     script
 }
 
-/// Runs a program on a script to its end.
-pub(crate) fn feed(program: &str, args: &[&str], script: &str) -> Result<()> {
+/// Runs `program` with `script` on its standard input and waits for it to exit successfully.
+pub(crate) fn run_with_stdin(program: &str, args: &[&str], script: &str) -> Result<()> {
     let mut child = Command::new(program)
         .args(args)
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
         .spawn()
-        .with_context(|| format!("{program}: not there; `cargo xtask setup` installs it"))?;
+        .with_context(|| format!("{program}: not found; `cargo xtask setup` installs it"))?;
     let input = child.stdin.take();
-    // One that refuses the script ends early, and says why.
-    let written = input.map_or(Ok(()), |mut it| it.write_all(script.as_bytes()));
+    // A program that rejects the script exits early. Its error message is more useful than the
+    // write error, so check the exit status first.
+    let written = input.map_or(Ok(()), |mut stdin| stdin.write_all(script.as_bytes()));
     let output = child.wait_with_output().context(program.to_owned())?;
     let error = String::from_utf8_lossy(&output.stderr);
-    // It may go on to quote the whole script.
+    // Keep only the first lines, because the error output may quote the whole script.
     let error: Vec<&str> = error.trim().lines().take(3).collect();
     ensure!(output.status.success(), "{program}: {}", error.join("; "));
     written.context(program.to_owned())

@@ -1,4 +1,4 @@
-//! Naru's programs with their services, on the ground of a candidate.
+//! Loads Naru's datapath with generated services into a candidate's network namespace.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,7 +11,8 @@ use anyhow::{Context, Result};
 use aya::programs::ProgramFd;
 use lb_common::{Algorithm, Family, Hook, Mode, Protocol, maglev};
 use lb_model::{
-    Condition, Desired, DeviceFacts, Endpoint, Frontend, Service, ServiceName, Snat, Surroundings,
+    DesiredState, DeviceFacts, Endpoint, EndpointCondition, Frontend, NodeFacts, Service,
+    ServiceName, Snat,
 };
 use lb_node::{
     compile::compile,
@@ -19,143 +20,158 @@ use lb_node::{
 };
 
 use super::{
-    asked,
-    net::{self, FAR_PODS, IDLE, MAC, POD_PORT, PODS, PORT},
-    netns::{Ground, UPLINK},
+    active_service_count,
+    net::{
+        self, IDLE_VIP_SUBNET, LOCAL_POD_SUBNET, NODE_MAC, POD_PORT, REMOTE_POD_SUBNET,
+        SERVICE_PORT,
+    },
+    netns::{NodeNamespace, UPLINK},
 };
-use crate::args::Size;
+use crate::args::ConfigSize;
 
-/// Where nodes are pinned, and how their directories' names begin; the process follows.
-const PINS: &str = "/sys/fs/bpf";
-/// See [`PINS`].
-const NAME: &str = "naru-bench-";
+/// The bpffs mount point under which each benchmark node pins its maps.
+const BPFFS_ROOT: &str = "/sys/fs/bpf";
+/// Prefix of the pin directory names. The benchmark's PID follows it.
+const PIN_DIR_PREFIX: &str = "naru-bench-";
 
-/// What a node is to serve.
+/// The services and flow table capacity with which Naru's datapath is set up.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Spec {
-    /// Of services that are asked; others go by turns, since there are not slots enough for
-    /// ten thousand Maglev tables.
+pub(crate) struct NodeSpec {
+    /// The algorithm of the services that receive traffic. Idle services use round robin, because
+    /// the slot map cannot hold ten thousand Maglev tables.
     pub(crate) algorithm: Algorithm,
     pub(crate) mode: Mode,
     pub(crate) family: Family,
-    pub(crate) size: Size,
+    pub(crate) size: ConfigSize,
     pub(crate) max_flows: u32,
 }
 
-/// Naru with its services, attached to the uplink.
-pub(crate) struct Node {
+/// Naru's datapath, configured with services and attached to the uplink.
+pub(crate) struct NaruNode {
     datapath: Datapath,
-    pins: PathBuf,
+    pin_dir: PathBuf,
 }
 
-impl Node {
-    /// `name` is of one node at a time.
-    pub(crate) fn new(ground: &Ground, name: &str, spec: Spec) -> Result<Self> {
-        let pins = Path::new(PINS).join(format!("{NAME}{}-{name}", std::process::id()));
-        datapath::preflight(&pins)?;
+impl NaruNode {
+    /// Loads, configures and attaches the datapath. `name` becomes part of the pin directory and
+    /// must be unique among the nodes that exist at the same time.
+    pub(crate) fn new(namespace: &NodeNamespace, name: &str, spec: NodeSpec) -> Result<Self> {
+        let pin_dir =
+            Path::new(BPFFS_ROOT).join(format!("{PIN_DIR_PREFIX}{}-{name}", std::process::id()));
+        datapath::preflight(&pin_dir)?;
         let datapath = Datapath::open(
             lb_object::OBJECT,
             Options {
-                pin_dir: pins.clone(),
+                pin_dir: pin_dir.clone(),
                 max_flows: spec.max_flows,
                 drain_window: Duration::ZERO,
                 ..Options::default()
             },
         )?;
-        // From here on, whatever fails takes the pins away.
-        let mut node = Self { datapath, pins };
+        // From here on, `Drop` removes the pin directory if a step fails.
+        let mut node = Self { datapath, pin_dir };
         let services = (0..spec.size.services).map(|number| {
             let name = ServiceName(format!("bench/web-{number:05}:80"));
-            (name, service(&spec, number))
+            (name, generate_service(&spec, number))
         });
-        let desired = Desired {
+        let desired = DesiredState {
             services: services.collect(),
-            ..Desired::default()
+            ..DesiredState::default()
         };
-        let surroundings = surroundings(ground.uplink, spec.family);
-        let image = compile(&desired, &surroundings, &node.datapath.in_use())?;
+        let facts = node_facts(namespace.uplink_ifindex, spec.family);
+        let image = compile(&desired, &facts, &node.datapath.indices_in_use())?;
         node.datapath.apply(&image)?;
-        // The pods are known for so long that their replies need no records.
-        node.datapath.settle()?;
-        // Nor are there any of an earlier agent, which the first sweep of any agent finds.
-        node.datapath.sweeper()?.sweep()?;
-        // Also where frames meet the program by a tail call: what the stack takes goes by the
-        // classifiers.
+        // The drain window is zero, so the backends are stable at once and their replies need no
+        // flow entries.
+        node.datapath.process_timers()?;
+        // Run the initial sweep, as an agent does, to establish that no flow entries of an earlier
+        // agent exist.
+        node.datapath.create_sweeper()?.sweep()?;
+        // Attach even if the XDP program is only run by tail call: packets passed to the stack go
+        // through the TC programs.
         node.datapath
-            .attach(UPLINK, ground.uplink, Some(AttachMode::Native))?;
+            .attach(UPLINK, namespace.uplink_ifindex, Some(AttachMode::Native))?;
         Ok(node)
     }
 
-    /// The program of a hook.
-    pub(crate) fn program(&mut self, hook: Hook) -> Result<ProgramFd> {
-        Ok(self.datapath.descriptor(hook)?)
+    /// Returns the file descriptor of Naru's program for `hook`.
+    pub(crate) fn program_fd(&mut self, hook: Hook) -> Result<ProgramFd> {
+        Ok(self.datapath.program_fd(hook)?)
     }
 }
 
-impl Drop for Node {
+impl Drop for NaruNode {
     fn drop(&mut self) {
-        // Pins alone: what they hold goes with the last descriptor and the namespace.
-        if let Err(error) = std::fs::remove_dir_all(&self.pins) {
-            eprintln!("naru-bench: {} is left: {error}", self.pins.display());
+        // Removing the pins is enough: the kernel frees maps and programs with their last file
+        // descriptor and the namespace.
+        if let Err(error) = std::fs::remove_dir_all(&self.pin_dir) {
+            eprintln!(
+                "naru-bench: cannot remove {}: {error}",
+                self.pin_dir.display()
+            );
         }
     }
 }
 
-/// Removes what a benchmark that was killed has left.
-pub(crate) fn sweep() -> Result<()> {
-    // Where there is no such file system, there is nothing on it.
-    for entry in std::fs::read_dir(PINS).into_iter().flatten() {
+/// Removes the pin directories left behind by benchmark processes that were killed.
+pub(crate) fn remove_stale_pin_dirs() -> Result<()> {
+    // If the bpffs directory does not exist, there is nothing to remove.
+    for entry in std::fs::read_dir(BPFFS_ROOT).into_iter().flatten() {
         let path = entry?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let rest = name
-            .strip_prefix(NAME)
+            .strip_prefix(PIN_DIR_PREFIX)
             .and_then(|rest| rest.split_once('-'));
-        let gone = rest.is_some_and(|(process, _)| !Path::new("/proc").join(process).exists());
-        if gone {
+        let owner_has_exited = rest.is_some_and(|(pid, _)| !Path::new("/proc").join(pid).exists());
+        if owner_has_exited {
             std::fs::remove_dir_all(&path).with_context(|| path.display().to_string())?;
         }
     }
     Ok(())
 }
 
-fn service(spec: &Spec, number: u32) -> Service {
-    let Spec { family, size, .. } = *spec;
-    let asked = number < asked(size);
-    // A node has room for few pods: those of others are elsewhere.
+fn generate_service(spec: &NodeSpec, number: u32) -> Service {
+    let NodeSpec { family, size, .. } = *spec;
+    let is_active = number < active_service_count(size);
+    // A node holds only a limited number of pods, so the backends of idle services are always
+    // remote.
     let (pods, node) = match spec.mode {
-        Mode::Local if asked => (PODS, "nuc01"),
-        Mode::Local | Mode::Nat | Mode::Dsr => (FAR_PODS, "nuc02"),
+        Mode::Local if is_active => (LOCAL_POD_SUBNET, "nuc01"),
+        Mode::Local | Mode::Nat | Mode::Dsr => (REMOTE_POD_SUBNET, "nuc02"),
     };
-    // As `Net::first` counts them.
-    let first = 2 + number * size.backends;
-    let endpoints = (first..first + size.backends).map(|n| {
+    // Pods start at host number 2, as in `Subnet::first_pod_address`.
+    let first = 2 + number * size.backends_per_service;
+    let endpoints = (first..first + size.backends_per_service).map(|n| {
         let endpoint = Endpoint {
             weight: 1,
-            condition: Condition::Ready,
+            condition: EndpointCondition::Ready,
             node: Some(node.to_owned()),
             name: None,
             hints: None,
         };
-        (SocketAddr::new(pods.host(family, n), POD_PORT), endpoint)
+        (
+            SocketAddr::new(pods.host_address(family, n), POD_PORT),
+            endpoint,
+        )
     });
-    let addr = if asked {
-        net::vip_of(family, number)
+    let addr = if is_active {
+        net::vip_of_service(family, number)
     } else {
-        IDLE.host(family, number)
+        IDLE_VIP_SUBNET.host_address(family, number)
     };
     Service {
         frontends: BTreeSet::from([Frontend {
-            addr: SocketAddr::new(addr, PORT),
+            addr: SocketAddr::new(addr, SERVICE_PORT),
             protocol: Protocol::Tcp,
         }]),
-        algorithm: if asked {
+        algorithm: if is_active {
             spec.algorithm
         } else {
             Algorithm::RoundRobin
         },
         maglev_slots: maglev::DEFAULT_SLOTS,
         endpoints: endpoints.collect(),
-        elsewhere: if spec.mode == Mode::Dsr {
+        remote_mode: if spec.mode == Mode::Dsr {
             Mode::Dsr
         } else {
             Mode::Nat
@@ -164,22 +180,22 @@ fn service(spec: &Spec, number: u32) -> Service {
     }
 }
 
-fn surroundings(uplink: u32, family: Family) -> Surroundings {
-    let snat = |family| Some(Snat::dedicated(net::snat(family)));
-    let facts = DeviceFacts {
+fn node_facts(uplink_ifindex: u32, family: Family) -> NodeFacts {
+    let snat = |family| Some(Snat::dedicated(net::snat_address(family)));
+    let uplink_facts = DeviceFacts {
         name: UPLINK.to_owned(),
         snat_v4: snat(Family::V4),
         snat_v6: snat(Family::V6),
-        mac: MAC,
+        mac: NODE_MAC,
         xdp_redirect: true,
         ..DeviceFacts::default()
     };
-    let own = [Family::V4, Family::V6].map(net::node);
-    Surroundings {
-        node: "nuc01".to_owned(),
-        host_addresses: BTreeSet::<IpAddr>::from(own),
-        peers: BTreeMap::from([("nuc02".to_owned(), net::peer(family))]),
-        devices: BTreeMap::from([(uplink, facts)]),
-        ..Surroundings::default()
+    let node_addresses = [Family::V4, Family::V6].map(net::node_address);
+    NodeFacts {
+        node_name: "nuc01".to_owned(),
+        host_addresses: BTreeSet::<IpAddr>::from(node_addresses),
+        on_link_peers: BTreeMap::from([("nuc02".to_owned(), net::peer_node_address(family))]),
+        devices: BTreeMap::from([(uplink_ifindex, uplink_facts)]),
+        ..NodeFacts::default()
     }
 }

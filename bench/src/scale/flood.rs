@@ -1,4 +1,5 @@
-//! A flood of SYNs, each of another client, while connections work.
+//! Measures established connections during a SYN flood in which every SYN has a different source
+//! address and port.
 
 use std::{
     net::SocketAddr,
@@ -10,116 +11,137 @@ use anyhow::Result;
 use naru_lab::{Lab, LoadOptions};
 
 use super::{
-    Case, Condition,
-    keep_alive::Asking,
+    FloodCase, FloodCondition,
+    keep_alive::KeepAliveClients,
     syn,
-    testbed::{self, OUTSIDE, Served, VIP},
+    testbed::{self, DeployedService, FLOOD_SENDER, VIP},
 };
 use crate::{
     maps,
     report::{Report, Row},
 };
 
-/// How often a new connection is tried meanwhile.
-const NEW: Duration = Duration::from_millis(100);
-/// How long connections go on after the flood: what it has broken shows by then.
-const AFTER: Duration = Duration::from_secs(2);
-/// How many of those that broke are told of.
-const TOLD: usize = 5;
+/// Interval between attempts to open a new connection during the flood.
+const NEW_CONNECTION_INTERVAL: Duration = Duration::from_millis(100);
+/// Time for which connections keep running after the flood, so that any breakage becomes visible.
+const POST_FLOOD_PERIOD: Duration = Duration::from_secs(2);
+/// Maximum number of broken connections that are printed individually.
+const MAX_PRINTED_FAILURES: usize = 5;
 
-/// How much, and how long.
+/// The number of established connections and the duration of each phase of a flood test.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Plan {
+pub(super) struct FloodParams {
     pub(super) connections: usize,
-    /// Before the flood.
-    pub(super) quiet: Duration,
-    pub(super) flood: Duration,
+    /// Duration of the baseline period before the flood.
+    pub(super) baseline_duration: Duration,
+    pub(super) flood_duration: Duration,
 }
 
-/// All cases, one after the other.
-pub(super) fn run(report: &mut Report, cases: &[Case], plan: Plan) -> Result<()> {
-    let naru = crate::naru()?;
-    let lab = testbed::build()?;
+/// Runs the flood for each case in sequence, and adds the rows and target checks to `report`.
+pub(super) fn run_cases(
+    report: &mut Report,
+    cases: &[FloodCase],
+    params: FloodParams,
+) -> Result<()> {
+    let naru = crate::naru_binary_path()?;
+    let lab = testbed::build_lab()?;
     for &case in cases {
-        let served = Served::start(&lab, &naru, case)?;
-        let row = one(&lab, &served, case, plan)?;
-        served.end()?;
-        println!("{}", row.line());
-        let name = &row.case;
-        let lost = row.get("connections_lost").unwrap_or_default();
-        let what = format!("{name}: {lost} of {} connections lost", plan.connections);
-        report.bounds.push((what, lost == 0.0));
-        if let Some(own) = row.get("records").filter(|_| case.goes_without_records()) {
-            let what = format!("{name}: {own} records of established connections");
-            report.bounds.push((what, own <= 0.0));
+        let deployment = DeployedService::start(&lab, &naru, case)?;
+        let row = measure_case(&lab, &deployment, case, params)?;
+        deployment.teardown()?;
+        println!("{}", row.format_line());
+        let name = &row.case_name;
+        let lost = row.json_number("connections_lost").unwrap_or_default();
+        let description = format!("{name}: {lost} of {} connections lost", params.connections);
+        report.target_checks.push((description, lost == 0.0));
+        if let Some(flow_entries) = row.json_number("records").filter(|_| case.is_stateless()) {
+            let description =
+                format!("{name}: {flow_entries} flow entries for established connections");
+            report
+                .target_checks
+                .push((description, flow_entries <= 0.0));
         }
         report.rows.push(row);
     }
     Ok(lab.teardown()?)
 }
 
-fn one(lab: &Lab, served: &Served<'_>, case: Case, plan: Plan) -> Result<Row> {
-    let client = lab.node("client");
-    // Whoever looked whether the service answers may have left a record.
-    let before = records(served)?;
-    let asking = Asking::start(client, SocketAddr::V4(VIP), plan.connections)?;
-    let quiet = Instant::now();
-    sleep(plan.quiet);
-    let steady = records(served)?;
-    if case.condition == Condition::Drain {
-        served.change()?;
+fn measure_case(
+    lab: &Lab,
+    deployment: &DeployedService<'_>,
+    case: FloodCase,
+    params: FloodParams,
+) -> Result<Row> {
+    let client = lab.netns("client");
+    // The earlier readiness check may have left a flow entry.
+    let initial_entries = total_flow_entries(deployment)?;
+    let clients = KeepAliveClients::start(client, SocketAddr::V4(VIP), params.connections)?;
+    let baseline_start = Instant::now();
+    sleep(params.baseline_duration);
+    let steady_entries = total_flow_entries(deployment)?;
+    if case.condition == FloodCondition::DrainWindowOpen {
+        deployment.add_last_endpoint()?;
     }
     let load = LoadOptions {
         connections: 1,
-        pause: NEW,
-        limit: plan.flood,
+        request_delay: NEW_CONNECTION_INTERVAL,
+        max_duration: params.flood_duration,
         ..LoadOptions::default()
     };
-    let before_flood = served.begun()?;
-    let flooded = Instant::now();
-    let new = lab.client().load(&format!("http://{VIP}/"), load);
-    let packets = syn::flood(lab.node(OUTSIDE), VIP, plan.flood)?;
-    let over = Instant::now();
-    let rate = |count: f64| count / (over - flooded).as_secs_f64() / 1e3;
-    let begun = served.begun()? - before_flood;
-    let after = records(served)?;
-    let new = new.stop()?;
-    sleep(AFTER);
-    let all = asking.stop()?;
-    let broken = all
+    let flows_before_flood = deployment.flows_created()?;
+    let flood_start = Instant::now();
+    let new_connections = lab.client().start_load(&format!("http://{VIP}/"), load);
+    let packets = syn::flood_from_namespace(lab.netns(FLOOD_SENDER), VIP, params.flood_duration)?;
+    let flood_end = Instant::now();
+    let rate = |count: f64| count / (flood_end - flood_start).as_secs_f64() / 1e3;
+    let flows_created = deployment.flows_created()? - flows_before_flood;
+    let final_entries = total_flow_entries(deployment)?;
+    let new_connections = new_connections.stop()?;
+    sleep(POST_FLOOD_PERIOD);
+    let results = clients.stop()?;
+    let broken = results
         .iter()
-        .filter_map(|it| Some((it.from, it.broken.as_ref()?)));
+        .filter_map(|result| Some((result.local_addr, result.error.as_ref()?)));
     let lost = broken.clone().count();
-    for (from, why) in broken.take(TOLD) {
-        println!("    broken: {from}: {why}");
+    for (from, error) in broken.take(MAX_PRINTED_FAILURES) {
+        println!("    broken: {from}: {error}");
     }
-    let times = |from: Instant, to: Instant| -> Vec<f64> {
-        let answers = all.iter().flat_map(|it| &it.answers);
-        let within = answers.filter(|(sent, _)| (from..to).contains(sent));
-        within.map(|(_, took)| took.as_secs_f64() * 1e3).collect()
+    let latencies_between = |from: Instant, to: Instant| -> Vec<f64> {
+        let latencies = results.iter().flat_map(|result| &result.latencies);
+        let within = latencies.filter(|(sent, _)| (from..to).contains(sent));
+        within
+            .map(|(_, latency)| latency.as_secs_f64() * 1e3)
+            .collect()
     };
-    let (calm, wild) = (times(quiet, flooded), times(flooded, over));
-    let title = format!("{} connections under a flood of SYNs", plan.connections);
+    let (baseline_latencies, flood_latencies) = (
+        latencies_between(baseline_start, flood_start),
+        latencies_between(flood_start, flood_end),
+    );
+    let title = format!("{} connections under a flood of SYNs", params.connections);
     Ok(Row::new(title, case.name())
-        .column("lost", "connections_lost", lost as f64)
-        .times("quiet", &calm)
-        .times("flood", &wild)
-        .column("SYNs/s, thousands", "flood_kpps", rate(packets.into()))
-        // Of what never arrives, or is refused, no flow begins.
-        .column("flows begun/s, thousands", "begun_kpps", rate(begun))
-        .share(
+        .with_number("lost", "connections_lost", lost as f64)
+        .times_ms("quiet", &baseline_latencies)
+        .times_ms("flood", &flood_latencies)
+        .with_number("SYNs/s, thousands", "flood_kpps", rate(packets.into()))
+        // SYNs that are dropped or rejected create no flow.
+        .with_number(
+            "flows begun/s, thousands",
+            "begun_kpps",
+            rate(flows_created),
+        )
+        .with_count_of_total(
             "new connections failed",
             "new_connections_failed",
-            new.failed,
-            new.ok + new.failed,
+            new_connections.failed,
+            new_connections.succeeded + new_connections.failed,
         )
-        .with("records", steady - before)
-        .column("records after", "records_after", after))
+        .with_json_value("records", steady_entries - initial_entries)
+        .with_number("records after", "records_after", final_entries))
 }
 
-/// Records of flows and replies, of all agents together.
-fn records(served: &Served<'_>) -> Result<f64> {
-    let agents = served.agents.iter();
-    let records = agents.map(|agent| maps::records(agent.pin_dir()));
-    Ok(records.sum::<Result<usize>>()? as f64)
+/// Returns the total number of flow and reply entries on all agents.
+fn total_flow_entries(deployment: &DeployedService<'_>) -> Result<f64> {
+    let agents = deployment.agents.iter();
+    let counts = agents.map(|agent| maps::count_flow_entries(agent.pin_dir()));
+    Ok(counts.sum::<Result<usize>>()? as f64)
 }

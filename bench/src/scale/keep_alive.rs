@@ -1,4 +1,5 @@
-//! Connections that stay open, on each of which a client asks again and again.
+//! An HTTP client that sends periodic requests on many keep-alive connections and records their
+//! latency.
 
 use std::{
     io,
@@ -19,129 +20,137 @@ use tokio::{
     time::{MissedTickBehavior, interval_at, timeout},
 };
 
-/// Between two requests on a connection.
-const PERIOD: Duration = Duration::from_millis(100);
-/// How long setting one of them up may take.
-const OPENING: Duration = Duration::from_secs(20);
-/// A request that is not answered in so long is not answered any more. TCP waits twice as long
-/// before each time that it sends again, and the machine may be busy with the flood for 30 s:
-/// what is late by then is slow, and not lost.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Interval between two requests on one connection.
+const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
+/// Timeout for establishing one connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time after which an unanswered request counts as lost. It is long because TCP doubles its
+/// retransmission timeout on each attempt and the flood can keep the machine busy for 30 s; a late
+/// response is slow, not lost.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 const REQUEST: &[u8] = b"GET / HTTP/1.1\r\nHost: lab\r\n\r\n";
-/// No answer is longer.
-const LONGEST: usize = 4096;
+/// Maximum length of an HTTP response, in bytes.
+const MAX_RESPONSE_LEN: usize = 4096;
 
-/// Connections that ask until they are told to stop.
-pub(super) struct Asking {
+/// A set of keep-alive connections that send HTTP requests until they are stopped.
+pub(super) struct KeepAliveClients {
     runtime: Runtime,
-    stop: Arc<AtomicBool>,
-    tasks: Vec<JoinHandle<Asked>>,
+    stop_requested: Arc<AtomicBool>,
+    tasks: Vec<JoinHandle<ConnectionResult>>,
 }
 
-/// What came of one connection.
+/// The request latencies and final state of one connection.
 #[derive(Debug)]
-pub(super) struct Asked {
-    /// Of each request when it was sent and how long the answer took.
-    pub(super) answers: Vec<(Instant, Duration)>,
-    /// The client's end.
-    pub(super) from: SocketAddr,
-    /// Why it is over, where nobody told it to stop.
-    pub(super) broken: Option<String>,
+pub(super) struct ConnectionResult {
+    /// The send time and latency of each answered request.
+    pub(super) latencies: Vec<(Instant, Duration)>,
+    /// The client's local address and port.
+    pub(super) local_addr: SocketAddr,
+    /// The error that ended the connection, or `None` if it ran until it was stopped.
+    pub(super) error: Option<String>,
 }
 
-// === impl Asking ===
+// === impl KeepAliveClients ===
 
-impl Asking {
-    /// Opens so many connections to a service over HTTP, and begins to ask once all of them are
-    /// there.
+impl KeepAliveClients {
+    /// Opens `count` connections to an HTTP service, and starts sending requests once all are
+    /// established.
     pub(super) fn start(client: &NetNs, to: SocketAddr, count: usize) -> Result<Self> {
         let open = |_| -> io::Result<(TcpStream, SocketAddr)> {
-            let stream = TcpStream::connect_timeout(&to, OPENING)?;
+            let stream = TcpStream::connect_timeout(&to, CONNECT_TIMEOUT)?;
             stream.set_nodelay(true)?;
             stream.set_nonblocking(true)?;
-            let from = stream.local_addr()?;
-            Ok((stream, from))
+            let local_addr = stream.local_addr()?;
+            Ok((stream, local_addr))
         };
-        let opened = client.enter(|| (0..count).map(open).collect::<io::Result<Vec<_>>>())?;
+        let opened = client.run_inside(|| (0..count).map(open).collect::<io::Result<Vec<_>>>())?;
         let opened = opened.with_context(|| format!("opening {count} connections to {to}"))?;
         let mut runtime = Builder::new_multi_thread();
         let runtime = runtime.worker_threads(1).enable_all().build()?;
-        let stop = Arc::<AtomicBool>::default();
-        let began = tokio::time::Instant::now();
+        let stop_requested = Arc::<AtomicBool>::default();
+        let start = tokio::time::Instant::now();
         let tasks = opened
             .into_iter()
             .enumerate()
-            .map(|(number, (stream, from))| {
-                // Not all at the same moment.
-                let first = began + PERIOD.mul_f64(number as f64 / count as f64);
-                let stop = Arc::clone(&stop);
+            .map(|(number, (stream, local_addr))| {
+                // Stagger the connections' requests evenly over one interval.
+                let first_request_at =
+                    start + REQUEST_INTERVAL.mul_f64(number as f64 / count as f64);
+                let stop_requested = Arc::clone(&stop_requested);
                 runtime.spawn(async move {
-                    let mut answers = Vec::new();
-                    let outcome = ask(stream, first, &mut answers, &stop).await;
-                    Asked {
-                        answers,
-                        from,
-                        broken: outcome.err().map(|error| error.to_string()),
+                    let mut latencies = Vec::new();
+                    let outcome = send_requests_until_stopped(
+                        stream,
+                        first_request_at,
+                        &mut latencies,
+                        &stop_requested,
+                    )
+                    .await;
+                    ConnectionResult {
+                        latencies,
+                        local_addr,
+                        error: outcome.err().map(|error| error.to_string()),
                     }
                 })
             });
         Ok(Self {
             tasks: tasks.collect(),
             runtime,
-            stop,
+            stop_requested,
         })
     }
 
-    /// Ends them once what they have asked is answered; gives what came of each.
-    pub(super) fn stop(self) -> Result<Vec<Asked>> {
-        self.stop.store(true, Ordering::Release);
-        let ended = self
+    /// Stops all connections after their outstanding requests complete. Returns the result of each
+    /// connection.
+    pub(super) fn stop(self) -> Result<Vec<ConnectionResult>> {
+        self.stop_requested.store(true, Ordering::Release);
+        let results = self
             .tasks
             .into_iter()
             .map(|task| self.runtime.block_on(task));
-        Ok(ended.collect::<Result<_, _>>()?)
+        Ok(results.collect::<Result<_, _>>()?)
     }
 }
 
-async fn ask(
+async fn send_requests_until_stopped(
     stream: TcpStream,
-    first: tokio::time::Instant,
-    answers: &mut Vec<(Instant, Duration)>,
-    stop: &AtomicBool,
+    first_request_at: tokio::time::Instant,
+    latencies: &mut Vec<(Instant, Duration)>,
+    stop_requested: &AtomicBool,
 ) -> Result<()> {
     let mut stream = tokio::net::TcpStream::from_std(stream)?;
-    let mut ticks = interval_at(first, PERIOD);
-    // One that was late is followed by the next one a whole period later.
+    let mut ticks = interval_at(first_request_at, REQUEST_INTERVAL);
+    // After a late request, wait a full interval instead of sending a burst to catch up.
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut buffer = Vec::with_capacity(LONGEST);
-    while !stop.load(Ordering::Acquire) {
+    let mut buffer = Vec::with_capacity(MAX_RESPONSE_LEN);
+    while !stop_requested.load(Ordering::Acquire) {
         ticks.tick().await;
         let sent = Instant::now();
         stream.write_all(REQUEST).await?;
         buffer.clear();
-        while !is_whole(&buffer) {
-            let read = timeout(PATIENCE, stream.read_buf(&mut buffer)).await;
-            match read.context("not answered")?? {
+        while !is_complete_response(&buffer) {
+            let read = timeout(RESPONSE_TIMEOUT, stream.read_buf(&mut buffer)).await;
+            match read.context("response timed out")?? {
                 0 => bail!("closed by the pod"),
-                _ if buffer.len() > LONGEST => bail!("an answer without an end"),
+                _ if buffer.len() > MAX_RESPONSE_LEN => bail!("the response is too long"),
                 _ => {}
             }
         }
-        answers.push((sent, sent.elapsed()));
+        latencies.push((sent, sent.elapsed()));
     }
     Ok(())
 }
 
-/// Whether an answer has its head and all of its body.
-fn is_whole(answer: &[u8]) -> bool {
-    let text = String::from_utf8_lossy(answer);
+/// Returns whether an HTTP response has its headers and all `Content-Length` bytes of its body.
+fn is_complete_response(response: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(response);
     let Some((head, body)) = text.split_once("\r\n\r\n") else {
         return false;
     };
     let length = head.lines().find_map(|line| {
         let (name, value) = line.split_once(':')?;
-        let named = name.eq_ignore_ascii_case("content-length");
-        named.then(|| value.trim().parse::<usize>().ok())?
+        let is_content_length = name.eq_ignore_ascii_case("content-length");
+        is_content_length.then(|| value.trim().parse::<usize>().ok())?
     });
     length.is_some_and(|length| body.len() >= length)
 }
@@ -151,9 +160,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_is_whole_with_its_body() {
-        let answer = b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nweb\n";
-        assert!(is_whole(answer));
-        assert!((0..answer.len()).all(|end| !is_whole(&answer[..end])));
+    fn an_http_response_is_complete_only_after_the_last_body_byte() {
+        let response = b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nweb\n";
+        assert!(is_complete_response(response));
+        assert!((0..response.len()).all(|end| !is_complete_response(&response[..end])));
     }
 }

@@ -1,4 +1,4 @@
-//! `scale`: what many services cost, and what a flood of SYNs does.
+//! The `scale` benchmark: the cost of many services, and the effect of a SYN flood.
 
 mod flood;
 mod keep_alive;
@@ -10,101 +10,110 @@ use std::time::Duration;
 use anyhow::Result;
 use lb_common::{Algorithm, Mode};
 
-use self::flood::Plan;
+use self::flood::FloodParams;
 use crate::{
-    args::{Scale, ScalePart as Part},
-    kind::{Kind, is_wanted},
+    args::{ScaleArgs, ScalePart as Part},
+    kind::{CandidateKind, matches_only_filters},
     packets,
     plot::{Bar, Chart},
     report::Report,
     update,
 };
 
-/// What else is so during a flood.
+/// The state of the nodes during a SYN flood.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Condition {
-    /// Nothing has changed for longer than a drain window.
-    Plain,
-    /// An endpoint has come just before, and the drain window stays open.
-    Drain,
-    /// The nodes track connections, and drop what belongs to none.
+enum FloodCondition {
+    /// No endpoint has changed for longer than the drain window.
+    SteadyState,
+    /// An endpoint was added just before the flood, and the drain window stays open throughout.
+    DrainWindowOpen,
+    /// The nodes use conntrack and drop packets in state `invalid`.
     Conntrack,
 }
 
-/// What a flood meets.
+/// One SYN flood scenario: Naru's forwarding mode and algorithm, and the state of the nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Case {
-    way: Mode,
+struct FloodCase {
+    mode: Mode,
     algorithm: Algorithm,
-    condition: Condition,
+    condition: FloodCondition,
 }
 
-/// Measures one part after the other.
-pub(crate) fn run(args: &Scale) -> Result<Report> {
+/// Runs the selected parts of the `scale` benchmark in sequence.
+pub(crate) fn run_benchmark(args: &ScaleArgs) -> Result<Report> {
     let mut report = Report::default();
     if args.part.contains(&Part::Packets) {
-        packets::sizes(args, &mut report)?;
+        packets::measure_config_sizes(args, &mut report)?;
     }
     if args.part.contains(&Part::Memory) {
-        update::sizes(&mut report, &args.memory, 20)?;
+        update::measure_agent_at_sizes(&mut report, &args.memory, 20)?;
     }
     if args.part.contains(&Part::Flood) {
-        let mut cases = Case::all();
-        cases.retain(|case| is_wanted(&args.common.only, &case.name()));
-        let plan = Plan {
+        let mut cases = FloodCase::all_combinations();
+        cases.retain(|case| matches_only_filters(&args.common.only, &case.name()));
+        let plan = FloodParams {
             connections: args.connections.into(),
-            quiet: Duration::from_secs(args.quiet),
-            flood: Duration::from_secs(args.seconds),
+            baseline_duration: Duration::from_secs(args.quiet),
+            flood_duration: Duration::from_secs(args.seconds),
         };
-        flood::run(&mut report, &cases, plan)?;
+        flood::run_cases(&mut report, &cases, plan)?;
     }
     let bars = report.rows.iter().filter_map(|row| {
-        let value = row.get("flood_p50_ms")?;
-        Some(Bar::new(&row.case, value, value, row.get("flood_p99_ms")?))
+        let value = row.json_number("flood_p50_ms")?;
+        Some(Bar::new(
+            &row.case_name,
+            value,
+            value,
+            row.json_number("flood_p99_ms")?,
+        ))
     });
     let chart = Chart {
         title: "Requests over established connections under a flood of SYNs",
-        axis: "milliseconds: the median, and from there to the 99th percentile",
+        axis_label: "milliseconds: median, with a line to the 99th percentile",
         bars: &bars.collect::<Vec<_>>(),
         logarithmic: true,
         ..Chart::default()
     };
-    report.draw("scale-flood.svg", &chart)?;
+    report.add_chart("scale-flood.svg", &chart)?;
     Ok(report)
 }
 
-// === impl Case ===
+// === impl FloodCase ===
 
-impl Case {
-    fn all() -> Vec<Self> {
-        let conditions = [Condition::Plain, Condition::Drain, Condition::Conntrack];
-        let kinds = || Kind::naru(&[Mode::Local, Mode::Nat, Mode::Dsr]);
-        let of = |condition| {
+impl FloodCase {
+    fn all_combinations() -> Vec<Self> {
+        let conditions = [
+            FloodCondition::SteadyState,
+            FloodCondition::DrainWindowOpen,
+            FloodCondition::Conntrack,
+        ];
+        let kinds = || CandidateKind::naru_variants(&[Mode::Local, Mode::Nat, Mode::Dsr]);
+        let cases_for = |condition| {
             kinds().filter_map(move |kind| match kind {
-                Kind::Naru(algorithm, way) => Some(Self {
-                    way,
+                CandidateKind::Naru(algorithm, mode) => Some(Self {
+                    mode,
                     algorithm,
                     condition,
                 }),
                 _ => None,
             })
         };
-        conditions.into_iter().flat_map(of).collect()
+        conditions.into_iter().flat_map(cases_for).collect()
     }
 
     fn name(self) -> String {
-        let name = Kind::Naru(self.algorithm, self.way).name();
+        let name = CandidateKind::Naru(self.algorithm, self.mode).name();
         let condition = match self.condition {
-            Condition::Plain => "plain",
-            Condition::Drain => "drain window open",
-            Condition::Conntrack => "conntrack",
+            FloodCondition::SteadyState => "plain",
+            FloodCondition::DrainWindowOpen => "drain window open",
+            FloodCondition::Conntrack => "conntrack",
         };
         format!("{name}, {condition}")
     }
 
-    /// Whether established connections need no records as long as nothing changes: `nat` has
-    /// ports to remember, and turns are nothing to compute a backend from.
-    fn goes_without_records(self) -> bool {
-        self.algorithm == Algorithm::Maglev && self.way != Mode::Nat
+    /// Returns whether established connections need no flow entries in steady state. NAT must store
+    /// its SNAT ports, and a round-robin choice cannot be recomputed from the packet.
+    fn is_stateless(self) -> bool {
+        self.algorithm == Algorithm::Maglev && self.mode != Mode::Nat
     }
 }

@@ -1,12 +1,12 @@
-//! The LAN on which a flood comes in.
+//! The lab LAN of the SYN flood benchmark.
 //!
-//! | machine | does |
+//! | machine | role |
 //! |---|---|
-//! | `naru` | balances |
-//! | `far` | has the pods of another node |
-//! | `far-naru` | likewise, and runs Naru, which hands over to it |
-//! | `client` | asks |
-//! | `outside` | sends the flood, and is where its clients would be: answers to them end there |
+//! | `naru` | load balancer |
+//! | `far` | hosts remote pods |
+//! | `far-naru` | hosts remote pods, and runs Naru to receive DSR traffic |
+//! | `client` | sends the legitimate requests |
+//! | `outside` | sends the flood, and discards the replies to its spoofed sources |
 
 use std::{
     net::{Ipv4Addr, SocketAddrV4},
@@ -19,26 +19,27 @@ use anyhow::{Context, Result, ensure};
 use lb_common::Mode;
 use naru_lab::{Agent, Endpoint, Lab, Manifests, ServiceSpec};
 
-use super::{Case, Condition};
-use crate::lan::{self, FAR, FAR_NARU, NARU};
+use super::{FloodCase, FloodCondition};
+use crate::lan::{self, NARU_NODE, REMOTE_DSR_NODE, REMOTE_NODE};
 
-const NODES: [&str; 3] = [NARU, FAR, FAR_NARU];
-pub(super) const OUTSIDE: &str = "outside";
-/// Where the flood says that it comes from, and more.
-const CLIENTS: &str = "10.64.0.0/10";
+const NODES: [&str; 3] = [NARU_NODE, REMOTE_NODE, REMOTE_DSR_NODE];
+pub(super) const FLOOD_SENDER: &str = "outside";
+/// A prefix that covers all spoofed source addresses of the flood.
+const SPOOFED_SOURCE_PREFIX: &str = "10.64.0.0/10";
 pub(super) const VIP: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(192, 168, 56, 11), 80);
-/// Pods of a node.
-const PODS: usize = 4;
-/// The first drain window, which only has to pass; and one that does not.
-const SHORT: &str = "1";
-const LONG: &str = "600";
-/// How long it takes, with the agent's own clock, until nothing waits for the first one.
-const SETTLING: Duration = Duration::from_secs(4);
-/// How long a change may take.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Number of pods on each node.
+const PODS_PER_NODE: usize = 4;
+/// The initial drain window in seconds, short enough to expire during setup.
+const SHORT_DRAIN_WINDOW: &str = "1";
+/// A drain window in seconds that stays open for the whole flood.
+const LONG_DRAIN_WINDOW: &str = "600";
+/// Time to wait until the agent's timers have processed the end of the initial drain window.
+const INITIAL_DRAIN_WAIT: Duration = Duration::from_secs(4);
+/// Maximum time for a configuration change to take effect.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What makes a node track connections, as a CNI's rules do.
-const TRACKING: &str = "table ip scale {
+/// nftables rules that enable conntrack on a node, as a CNI plugin's rules do.
+const CONNTRACK_RULES: &str = "table ip scale {
     chain forward {
         type filter hook forward priority filter;
         ct state invalid drop
@@ -46,119 +47,132 @@ const TRACKING: &str = "table ip scale {
     }
 }";
 
-/// A service in force, and who serves it. Dropping it takes all of it away.
-pub(super) struct Served<'a> {
+/// A service deployed for one flood case, with the agents that serve it. Dropping it stops the
+/// agents.
+pub(super) struct DeployedService<'a> {
     lab: &'a Lab,
-    case: Case,
+    case: FloodCase,
     manifests: Manifests,
     service: ServiceSpec,
-    /// The one that is handed over to, where there is one, and the one that balances.
+    /// The running agents: first the DSR backend node's, if the case has one, and last the
+    /// balancing node's.
     pub(super) agents: Vec<Agent>,
 }
 
-/// Builds the LAN.
-pub(super) fn build() -> Result<Lab> {
-    let lab = Lab::build(lan::topology(&NODES, PODS).with_client(OUTSIDE))?;
-    let outside = lab.topology().address_of(OUTSIDE)?;
-    // What comes there for others is forgotten.
-    lab.node(OUTSIDE).sysctl(&[("ipv4/ip_forward", "0")])?;
+/// Builds the LAN and routes the spoofed source prefix to the flood sender.
+pub(super) fn build_lab() -> Result<Lab> {
+    let lab =
+        Lab::build(lan::topology_with_http_pods(&NODES, PODS_PER_NODE).with_client(FLOOD_SENDER))?;
+    let outside = lab.topology().machine_address(FLOOD_SENDER)?;
+    // Disable forwarding, so that the flood sender drops the replies to spoofed sources.
+    lab.netns(FLOOD_SENDER)
+        .set_sysctls(&[("ipv4/ip_forward", "0")])?;
     for node in NODES {
-        let line = format!("route add {CLIENTS} via {outside}\n");
-        lab.node(node).ip(&line)?;
+        let line = format!("route add {SPOOFED_SOURCE_PREFIX} via {outside}\n");
+        lab.netns(node).run_ip_batch(&line)?;
     }
     Ok(lab)
 }
 
-// === impl Served ===
+// === impl DeployedService ===
 
-impl<'a> Served<'a> {
-    /// Serves as the case has it, with all pods but one, and waits until nothing of the
-    /// beginning is left to be waited for.
-    pub(super) fn start(lab: &'a Lab, naru: &Path, case: Case) -> Result<Self> {
+impl<'a> DeployedService<'a> {
+    /// Deploys the case's service with all pods but one, and waits until the initial drain window
+    /// has expired and the service answers.
+    pub(super) fn start(lab: &'a Lab, naru: &Path, case: FloodCase) -> Result<Self> {
         let name = format!("manifests-{}", case.name().replace([' ', ','], "-"));
         let manifests = Manifests::create(lab.dir().join(name))?;
-        manifests.nodes(lab.topology())?;
-        let service = lan::service(case.way, case.algorithm, *VIP.ip(), VIP.port());
-        manifests.service(&service)?;
-        if case.condition == Condition::Conntrack {
+        manifests.write_nodes(lab.topology())?;
+        let service = lan::service_spec(case.mode, case.algorithm, *VIP.ip(), VIP.port());
+        manifests.write_service(&service)?;
+        if case.condition == FloodCondition::Conntrack {
             for node in NODES {
-                lab.node(node).feed("nft", &["-f", "-"], TRACKING)?;
+                lab.netns(node)
+                    .run_with_stdin("nft", &["-f", "-"], CONNTRACK_RULES)?;
             }
         }
-        let mut served = Self {
+        let mut deployment = Self {
             lab,
             case,
             manifests,
             service,
             agents: Vec::new(),
         };
-        served.list(PODS - 1)?;
-        // With a short drain window, so that pods are known soon; where one is to be open, the
-        // agents go on with a long one.
+        deployment.write_endpoints(PODS_PER_NODE - 1)?;
+        // Start with a short drain window, so that the backends become stable quickly. If the case
+        // needs an open window, the agents are then restarted with a long one.
         let options = |manifests: &Manifests, node: &str, window| {
-            lan::options(naru, manifests, node).args(["--drain-window", window])
+            lan::agent_options(naru, manifests, node).args(["--drain-window", window])
         };
-        let nodes: &[&str] = match case.way {
-            Mode::Dsr => &[FAR_NARU, NARU],
-            Mode::Local | Mode::Nat => &[NARU],
+        let nodes: &[&str] = match case.mode {
+            Mode::Dsr => &[REMOTE_DSR_NODE, NARU_NODE],
+            Mode::Local | Mode::Nat => &[NARU_NODE],
         };
         for node in nodes {
-            let agent = lab.agent(node, options(&served.manifests, node, SHORT))?;
-            served.agents.push(agent);
+            let agent = lab.start_agent(
+                node,
+                options(&deployment.manifests, node, SHORT_DRAIN_WINDOW),
+            )?;
+            deployment.agents.push(agent);
         }
-        sleep(SETTLING);
-        if case.condition == Condition::Drain {
-            for agent in &mut served.agents {
-                let options = options(&served.manifests, agent.node(), LONG);
+        sleep(INITIAL_DRAIN_WAIT);
+        if case.condition == FloodCondition::DrainWindowOpen {
+            for agent in &mut deployment.agents {
+                let options = options(&deployment.manifests, agent.node_name(), LONG_DRAIN_WINDOW);
                 agent.restart_with(options)?;
             }
         }
-        lan::check_modes(served.balancing()?)?;
-        let url = served.service.url("/");
-        lan::retry(PATIENCE, || Ok(lab.client().get(&url)?)).with_context(|| case.name())?;
-        Ok(served)
+        lan::check_forwarding_modes(deployment.balancing_agent()?)?;
+        let url = deployment.service.url("/");
+        lan::retry_until_ok(CHANGE_TIMEOUT, || Ok(lab.client().get(&url)?))
+            .with_context(|| case.name())?;
+        Ok(deployment)
     }
 
-    /// Lets the last pod come, which takes slots of the others.
-    pub(super) fn change(&self) -> Result<()> {
-        self.list(PODS)?;
+    /// Adds the last pod as an endpoint, which takes slots from the other backends, and waits until
+    /// all agents have applied the change.
+    pub(super) fn add_last_endpoint(&self) -> Result<()> {
+        self.write_endpoints(PODS_PER_NODE)?;
         self.agents.iter().try_for_each(|agent| {
-            lan::retry(PATIENCE, || {
-                let backends = agent.json(&["backends"])?;
+            lan::retry_until_ok(CHANGE_TIMEOUT, || {
+                let backends = agent.run_cli_json(&["backends"])?;
                 let count = backends.as_array().map_or(0, Vec::len);
-                let node = agent.node();
-                ensure!(count == PODS, "{node} has {count} backends, not {PODS}");
+                let node = agent.node_name();
+                ensure!(
+                    count == PODS_PER_NODE,
+                    "{node} has {count} backends, not {PODS_PER_NODE}"
+                );
                 Ok(())
             })
         })
     }
 
-    fn list(&self, count: usize) -> Result<()> {
-        let pods = lan::pods_of(self.lab, lan::behind(self.case.way));
+    fn write_endpoints(&self, count: usize) -> Result<()> {
+        let pods = lan::pods_on_node(self.lab, lan::backend_node_for_mode(self.case.mode));
         let endpoints: Vec<Endpoint> = pods.take(count).map(Into::into).collect();
-        Ok(self.manifests.endpoints(&self.service, endpoints)?)
+        Ok(self.manifests.write_endpoints(&self.service, endpoints)?)
     }
 
-    fn balancing(&self) -> Result<&Agent> {
+    fn balancing_agent(&self) -> Result<&Agent> {
         self.agents.last().context("no agent")
     }
 
-    /// How many flows of the service have begun so far.
-    pub(super) fn begun(&self) -> Result<f64> {
-        let services = self.balancing()?.json(&["services"])?;
+    /// Returns the number of flows that the balancing agent has created for the service so far.
+    pub(super) fn flows_created(&self) -> Result<f64> {
+        let services = self.balancing_agent()?.run_cli_json(&["services"])?;
         let flows = services[0]["flows"].as_f64();
-        flows.context("the agent counts no flows")
+        flows.context("the agent reports no flow count")
     }
 
-    /// Takes everything away.
-    pub(super) fn end(self) -> Result<()> {
+    /// Detaches the agents' datapaths and removes the conntrack rules and entries.
+    pub(super) fn teardown(self) -> Result<()> {
         for agent in &self.agents {
             agent.detach()?;
         }
-        if self.case.condition == Condition::Conntrack {
+        if self.case.condition == FloodCondition::Conntrack {
             for node in NODES {
-                let namespace = self.lab.node(node);
-                // What the flood has left would be in the way of nobody, but in memory.
+                let namespace = self.lab.netns(node);
+                // The flood's conntrack entries would not affect later cases, but they use memory.
                 namespace.run("conntrack", &["-F"])?;
                 namespace.run("nft", &["delete", "table", "ip", "scale"])?;
             }

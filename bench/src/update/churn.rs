@@ -1,9 +1,10 @@
-//! Endpoints come, go and drain by the thousand under load: what is lost, what breaks.
+//! Adds, drains and removes endpoints thousands of times under load, and counts lost requests and
+//! broken connections.
 //!
-//! Some pods stay in the list all the time. Connections to those are covered by the promise:
-//! a flow that sends at least once per drain window keeps its backend while that lives. The
-//! others come and go at random, each leaving slots to whoever is left and taking them back.
-//! They go on serving when they are not listed, so that whatever is lost is the balancer's.
+//! Some pods remain endpoints throughout. Connections to them fall under Naru's guarantee: a flow
+//! that sends at least once per drain window keeps its backend as long as that backend exists. The
+//! other pods are added and removed at random, which moves slots between backends. They keep
+//! serving while they are not endpoints, so any loss is caused by the load balancer.
 
 use std::{
     path::Path,
@@ -14,140 +15,162 @@ use std::{
 use anyhow::Result;
 use lb_common::Algorithm;
 use naru_lab::{
-    Connection, Endpoint, HeldOpen, LoadOptions, Manifests, Ports, Prober, ServiceSpec,
-    tutorial_services,
+    ConnectionStatus, Endpoint, LoadOptions, LongLivedConnections, Manifests, ServiceSpec,
+    SourcePorts, UdpProber, tutorial_services,
 };
 
-use super::testbed::{KEPT, Scene, endpoint};
-use crate::{report::Row, rounds::tell};
+use super::testbed::{STABLE_POD_PREFIX, Testbed, generated_endpoint};
+use crate::{report::Row, rounds::print_progress};
 
-/// Endpoints that come and go; half of them are there at first.
-const POOL: usize = 16;
-/// A held connection has a line every 100 ms.
-const SILENT: Duration = Duration::from_secs(2);
-/// After each change.
-const PAUSE: Duration = Duration::from_millis(10);
-/// Connections that are held open.
-const HELD: usize = 200;
-/// Datagrams: one client port each, and flows that go on.
-const DATAGRAMS: [(&str, Ports); 2] = [("new", Ports::Fresh), ("kept", Ports::Fixed(50))];
-const PERIOD: Duration = Duration::from_millis(2);
+/// Number of endpoints that are added and removed at random. Half of them are present at the start.
+const CHURNING_ENDPOINTS: usize = 16;
+/// A connection that is silent for this long counts as broken. A healthy one carries a line of text
+/// every 100 ms.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Pause after each endpoint change.
+const CHANGE_INTERVAL: Duration = Duration::from_millis(10);
+/// Number of TCP connections kept open during the test.
+const OPEN_CONNECTIONS: usize = 200;
+/// The two UDP workloads: a new source port for every datagram, and 50 long-lived flows.
+const UDP_WORKLOADS: [(&str, SourcePorts); 2] = [
+    ("new", SourcePorts::NewPerProbe),
+    ("kept", SourcePorts::Fixed(50)),
+];
+const UDP_PROBE_INTERVAL: Duration = Duration::from_millis(2);
 
-/// How an endpoint stands in the list.
+/// The state of an endpoint in the EndpointSlice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum EndpointState {
     Absent,
     Ready,
-    /// Takes nothing new and serves what it has.
+    /// The endpoint is terminating: it gets no new flows but serves its existing ones.
     Draining,
 }
 
-/// Changes endpoints so often.
-pub(super) fn run(scene: &Scene, naru: &Path, algorithm: Algorithm, changes: u32) -> Result<Row> {
-    let manifests = scene.manifests(&format!("churn-{}", algorithm.name()))?;
-    let services = tutorial_services().map(|it| it.by(algorithm));
-    let mut pool = [State::Ready, State::Absent].repeat(POOL / 2);
+/// Applies `changes` random endpoint changes under load. Returns a row with the lost requests and
+/// broken connections.
+pub(super) fn measure_churn(
+    testbed: &Testbed,
+    naru: &Path,
+    algorithm: Algorithm,
+    changes: u32,
+) -> Result<Row> {
+    let manifests = testbed.create_manifest_dir(&format!("churn-{}", algorithm.name()))?;
+    let services = tutorial_services().map(|service| service.with_algorithm(algorithm));
+    let mut states = [EndpointState::Ready, EndpointState::Absent].repeat(CHURNING_ENDPOINTS / 2);
     for service in &services {
-        manifests.service(service)?;
+        manifests.write_service(service)?;
     }
-    list(scene, &manifests, &services, &pool)?;
-    let (agent, _) = scene.agent(naru, &manifests, services.len())?;
+    write_endpoint_slices(testbed, &manifests, &services, &states)?;
+    let (agent, _) = testbed.start_agent(naru, &manifests, services.len())?;
 
-    let client = scene.lab.node("client");
+    let client = testbed.lab.netns("client");
     let to = (services[0].address, services[0].port).into();
-    let held = HeldOpen::open(client, to, HELD)?;
-    let began = Instant::now();
-    let start = |(name, ports)| (name, Prober::start(client, to, PERIOD, ports, began));
-    let probers = DATAGRAMS.map(start);
+    let open_connections = LongLivedConnections::open(client, to, OPEN_CONNECTIONS)?;
+    let start_time = Instant::now();
+    let start = |(name, ports)| {
+        (
+            name,
+            UdpProber::start(client, to, UDP_PROBE_INTERVAL, ports, start_time),
+        )
+    };
+    let probers = UDP_WORKLOADS.map(start);
     let load = LoadOptions {
         connections: 2,
-        limit: Duration::from_secs(3600),
+        max_duration: Duration::from_secs(3600),
         ..LoadOptions::default()
     };
-    let load = scene.lab.client().load(&services[0].url("/"), load);
+    let load = testbed.lab.client().start_load(&services[0].url("/"), load);
     for number in 1..=changes {
-        let state = &mut pool[fastrand::usize(..POOL)];
-        *state = next(*state);
-        list(scene, &manifests, &services, &pool)?;
-        sleep(PAUSE);
+        let state = &mut states[fastrand::usize(..CHURNING_ENDPOINTS)];
+        *state = random_next_state(*state);
+        write_endpoint_slices(testbed, &manifests, &services, &states)?;
+        sleep(CHANGE_INTERVAL);
         if number % 1000 == 0 {
-            tell(&format!("{number} of {changes} changes under load"));
+            print_progress(&format!("{number} of {changes} changes under load"));
         }
     }
-    let changing = began.elapsed();
-    // What broke at the end shows by its silence.
-    sleep(SILENT);
-    let connections = held.stop()?;
+    let churn_duration = start_time.elapsed();
+    // Wait long enough for connections broken by the last changes to show as silent.
+    sleep(SILENCE_TIMEOUT);
+    let connections = open_connections.stop()?;
     let tally = load.stop()?;
     for failure in &tally.failures {
         println!("    a request failed {failure}");
     }
     let title = format!("{changes} changes of endpoints under load: what was lost");
-    let rate = f64::from(changes) / changing.as_secs_f64();
-    let mut row = Row::new(title, super::name(algorithm)).column("changes/s", "rate", rate);
+    let rate = f64::from(changes) / churn_duration.as_secs_f64();
+    let mut row =
+        Row::new(title, super::candidate_name(algorithm)).with_number("changes/s", "rate", rate);
     for (name, prober) in probers {
         let requests = prober.stop()?;
-        row = row.share(
+        row = row.with_count_of_total(
             format!("datagrams of {name} flows"),
             &format!("{name}_flows_lost"),
-            requests.lost(),
+            requests.count_lost(),
             requests.0.len(),
         );
     }
     agent.detach()?;
-    let all = tally.ok + tally.failed;
-    row = row.share("requests", "requests_failed", tally.failed, all);
-    let (covered, others): (Vec<&Connection>, Vec<_>) =
-        connections.iter().partition(|it| it.pod.starts_with(KEPT));
-    let is_broken = |it: &&&Connection| !it.is_alive(SILENT);
-    let broken = |all: &[&Connection]| all.iter().filter(is_broken).count();
-    for it in covered.iter().filter(is_broken) {
-        let why = it.ended.as_deref().unwrap_or("silent");
-        println!("    broken: {} to {}: {why}", it.from, it.pod);
+    let total_requests = tally.succeeded + tally.failed;
+    row = row.with_count_of_total("requests", "requests_failed", tally.failed, total_requests);
+    let (to_stable_pods, to_churning_pods): (Vec<&ConnectionStatus>, Vec<_>) = connections
+        .iter()
+        .partition(|connection| connection.pod.starts_with(STABLE_POD_PREFIX));
+    let is_broken = |connection: &&&ConnectionStatus| !connection.is_alive(SILENCE_TIMEOUT);
+    let count_broken =
+        |connections: &[&ConnectionStatus]| connections.iter().filter(is_broken).count();
+    for connection in to_stable_pods.iter().filter(is_broken) {
+        let reason = connection.close_reason.as_deref().unwrap_or("silent");
+        println!(
+            "    broken: {} to {}: {reason}",
+            connection.client_addr, connection.pod
+        );
     }
     Ok(row
-        .share(
+        .with_count_of_total(
             "connections to pods that stay",
             "covered_broken",
-            broken(&covered),
-            covered.len(),
+            count_broken(&to_stable_pods),
+            to_stable_pods.len(),
         )
-        .share(
+        .with_count_of_total(
             "to pods that go",
             "others_broken",
-            broken(&others),
-            others.len(),
+            count_broken(&to_churning_pods),
+            to_churning_pods.len(),
         ))
 }
 
-/// An addition, a drain or a removal.
-fn next(state: State) -> State {
+/// Picks an endpoint's next state at random: it becomes ready, starts draining or is removed.
+fn random_next_state(state: EndpointState) -> EndpointState {
     match (state, fastrand::bool()) {
-        (State::Absent, _) | (State::Draining, false) => State::Ready,
-        (State::Ready, false) => State::Draining,
-        (State::Ready | State::Draining, true) => State::Absent,
+        (EndpointState::Absent, _) | (EndpointState::Draining, false) => EndpointState::Ready,
+        (EndpointState::Ready, false) => EndpointState::Draining,
+        (EndpointState::Ready | EndpointState::Draining, true) => EndpointState::Absent,
     }
 }
 
-/// Writes who is there, for all services.
-fn list(
-    scene: &Scene,
+/// Writes every service's EndpointSlice with the stable pods and the churning endpoints that are
+/// present.
+fn write_endpoint_slices(
+    testbed: &Testbed,
     manifests: &Manifests,
     services: &[ServiceSpec],
-    pool: &[State],
+    states: &[EndpointState],
 ) -> Result<()> {
-    let kept = scene.kept();
-    let kept = kept.iter().map(Endpoint::from);
-    let pool = pool.iter().enumerate();
-    let pool = pool.filter(|(_, state)| **state != State::Absent);
-    let pool = pool.map(|(number, state)| Endpoint {
-        ready: *state == State::Ready,
-        terminating: *state == State::Draining,
-        ..endpoint(number)
+    let stable = testbed.stable_pods();
+    let stable = stable.iter().map(Endpoint::from);
+    let states = states.iter().enumerate();
+    let states = states.filter(|(_, state)| **state != EndpointState::Absent);
+    let churning = states.map(|(number, state)| Endpoint {
+        ready: *state == EndpointState::Ready,
+        terminating: *state == EndpointState::Draining,
+        ..generated_endpoint(number)
     });
-    let all: Vec<Endpoint> = kept.chain(pool).collect();
+    let endpoints: Vec<Endpoint> = stable.chain(churning).collect();
     for service in services {
-        manifests.endpoints(service, all.clone())?;
+        manifests.write_endpoints(service, endpoints.clone())?;
     }
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! From a changed EndpointSlice to the first packet that follows it: a service with one
-//! endpoint, which becomes another one.
+//! Measures the time from an EndpointSlice change to the first packet that reaches the new
+//! endpoint, by repeatedly replacing a service's only endpoint.
 
 use std::path::Path;
 
@@ -8,44 +8,55 @@ use lb_common::Algorithm;
 use naru_lab::{Endpoint, Protocol, ServiceSpec};
 
 use super::{
-    probe::{From, Prober},
-    testbed::{Scene, publish, slice_file},
+    probe::{Prober, SourceSocket},
+    testbed::{Testbed, slice_file_name, write_manifest_atomically},
 };
 use crate::report::Row;
 
-/// So many changes, one after the other.
-pub(super) fn run(scene: &Scene, naru: &Path, changes: u32, algorithm: Algorithm) -> Result<Row> {
-    let manifests = scene.manifests(&format!("flip-{}", algorithm.name()))?;
-    let service = ServiceSpec::nest_server().over(Protocol::Udp).by(algorithm);
-    let kept = scene.kept();
-    let file = slice_file(&service, 1);
+/// Switches the service between two pods `changes` times. Returns a row with the latency
+/// percentiles and the number of lost datagrams.
+pub(super) fn measure_endpoint_flips(
+    testbed: &Testbed,
+    naru: &Path,
+    changes: u32,
+    algorithm: Algorithm,
+) -> Result<Row> {
+    let manifests = testbed.create_manifest_dir(&format!("flip-{}", algorithm.name()))?;
+    let service = ServiceSpec::nest_server()
+        .with_protocol(Protocol::Udp)
+        .with_algorithm(algorithm);
+    let pods = testbed.stable_pods();
+    let file = slice_file_name(&service, 1);
     let slice = |index: usize| {
-        let pod = Endpoint::from(&kept[index % 2]);
+        let pod = Endpoint::from(&pods[index % 2]);
         service.endpoints_yaml(&[pod])
     };
-    manifests.service(&service)?;
-    manifests.write(&file, &slice(0))?;
-    let (agent, _) = scene.agent(naru, &manifests, 1)?;
+    manifests.write_service(&service)?;
+    manifests.write_file(&file, &slice(0))?;
+    let (agent, _) = testbed.start_agent(naru, &manifests, 1)?;
     let measure = || -> Result<_> {
         let to = (service.address, service.port).into();
-        let mut prober = Prober::new(to, From::Fresh);
-        prober.until(|_| true)?;
-        ensure!(prober.pod() == kept[0].name, "another pod answers");
-        let mut times = Vec::new();
+        let mut prober = Prober::new(to, SourceSocket::NewPerRequest);
+        prober.probe_until(|_| true)?;
+        ensure!(
+            prober.latest_pod() == pods[0].name,
+            "the reply came from an unexpected pod"
+        );
+        let mut latencies_ms = Vec::new();
         for index in 1..=changes as usize {
-            prober.rest()?;
-            let began = publish(&manifests, &file, &slice(index))?;
-            let follows = prober.until(|pod| pod == kept[index % 2].name)?;
-            times.push((follows - began).as_secs_f64() * 1e3);
+            prober.probe_for_random_delay()?;
+            let published_at = write_manifest_atomically(&manifests, &file, &slice(index))?;
+            let switched_at = prober.probe_until(|pod| pod == pods[index % 2].name)?;
+            latencies_ms.push((switched_at - published_at).as_secs_f64() * 1e3);
         }
-        Ok((times, prober.finish()))
+        Ok((latencies_ms, prober.finish_and_count_lost()))
     };
-    let (times, lost) = scene.lab.node("client").enter(measure)??;
+    let (latencies_ms, lost) = testbed.lab.netns("client").run_inside(measure)??;
     agent.detach()?;
     let title = "From a changed EndpointSlice to the first packet that follows";
-    Ok(Row::new(title, super::name(algorithm))
-        .column("changes", "changes", changes.into())
-        .with("flips", changes)
-        .times("", &times)
-        .column("datagrams lost", "datagrams_lost", lost as f64))
+    Ok(Row::new(title, super::candidate_name(algorithm))
+        .with_number("changes", "changes", changes.into())
+        .with_json_value("flips", changes)
+        .times_ms("", &latencies_ms)
+        .with_number("datagrams lost", "datagrams_lost", lost as f64))
 }

@@ -1,27 +1,30 @@
-//! How long a Maglev table takes to build.
+//! Measures the time to build a Maglev lookup table.
 
 use std::hint::black_box;
 use std::time::Instant;
 
-use lb_common::maglev::{Cursor, DEFAULT_SLOTS, EMPTY, populate};
+use lb_common::maglev::{DEFAULT_SLOTS, EMPTY, Permutation, populate_table};
 
 use crate::report::Row;
 
-/// A table of 65,537 slots for so many backends, built so often.
-pub(super) fn run(backends: u32, times: usize) -> Row {
-    let names: Vec<String> = (0..backends).map(|it| format!("backend-{it:05}")).collect();
+/// Builds a Maglev table of 65,537 slots for `backends` backends `repetitions` times. Returns a row
+/// with the percentiles of the build time.
+pub(super) fn measure_table_build(backends: u32, repetitions: usize) -> Row {
+    let names: Vec<String> = (0..backends)
+        .map(|index| format!("backend-{index:05}"))
+        .collect();
     let mut table = vec![EMPTY; DEFAULT_SLOTS as usize];
     let mut build = || {
-        let began = Instant::now();
+        let start = Instant::now();
         let cursors = names.iter();
-        let cursors = cursors.map(|name| Cursor::new(name.as_bytes(), 1, 1, DEFAULT_SLOTS));
-        populate(&mut table, &mut cursors.collect::<Vec<_>>());
+        let cursors = cursors.map(|name| Permutation::new(name.as_bytes(), 1, 1, DEFAULT_SLOTS));
+        populate_table(&mut table, &mut cursors.collect::<Vec<_>>());
         black_box(&table);
-        began.elapsed().as_secs_f64() * 1e3
+        start.elapsed().as_secs_f64() * 1e3
     };
-    // The first one also pays for pages that are touched for the first time.
+    // Discard the first build, which also pays for page faults.
     build();
-    let measured: Vec<f64> = (0..times).map(|_| build()).collect();
+    let measured: Vec<f64> = (0..repetitions).map(|_| build()).collect();
     let title = "Building a Maglev table of 65,537 slots";
-    Row::new(title, format!("{backends} backends")).times("", &measured)
+    Row::new(title, format!("{backends} backends")).times_ms("", &measured)
 }

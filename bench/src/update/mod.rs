@@ -1,4 +1,5 @@
-//! `update`: how fast changes of endpoints take effect, and what they cost.
+//! The `update` benchmark: how quickly endpoint changes take effect, and their cost in memory and
+//! lost traffic.
 
 mod churn;
 mod flip;
@@ -10,116 +11,148 @@ mod testbed;
 use anyhow::Result;
 use lb_common::{Algorithm, Mode};
 
-use self::testbed::Scene;
+use self::testbed::Testbed;
 use crate::{
-    args::{Size, Update, UpdatePart as Part},
-    kind::{Kind, is_wanted},
+    args::{ConfigSize, UpdateArgs, UpdatePart as Part},
+    kind::{CandidateKind, matches_only_filters},
     plot::{Bar, Chart},
     report::{Report, Row},
 };
 
-/// From file to packet, ms at p99.
-const PROPAGATION: f64 = 20.0;
-/// Memory of an agent with 1,000 services, MiB.
-const MEMORY: f64 = 30.0;
-/// Pods that stay.
-const KEPT: usize = 8;
-/// How often a table is built.
-const BUILDS: usize = 100;
+/// Target for the 99th percentile of the time from a manifest change to the first packet that
+/// reflects it, in milliseconds.
+const MAX_PROPAGATION_MS: f64 = 20.0;
+/// Target for the agent's anonymous resident memory with 1,000 services, in MiB.
+const MAX_MEMORY_MIB: f64 = 30.0;
+/// Number of pods that remain endpoints throughout the churn test.
+const STABLE_POD_COUNT: usize = 8;
+/// Number of timed Maglev table builds per backend count.
+const MAGLEV_BUILD_COUNT: usize = 100;
 
-/// Measures one part after the other.
-pub(crate) fn run(args: &Update) -> Result<Report> {
-    let naru = crate::naru()?;
-    let wanted = |part| args.part.is_empty() || args.part.contains(&part);
+/// Runs the selected parts of the `update` benchmark in sequence.
+pub(crate) fn run_benchmark(args: &UpdateArgs) -> Result<Report> {
+    let naru = crate::naru_binary_path()?;
+    let is_selected = |part| args.part.is_empty() || args.part.contains(&part);
     let algorithms = || {
         let all = [Algorithm::Maglev, Algorithm::RoundRobin].into_iter();
-        all.filter(|it| is_wanted(&args.common.only, &name(*it)))
+        all.filter(|algorithm| matches_only_filters(&args.common.only, &candidate_name(*algorithm)))
     };
     let mut report = Report::default();
-    let scene = Scene::build(KEPT)?;
-    if wanted(Part::Flip) {
+    let testbed = Testbed::build(STABLE_POD_COUNT)?;
+    if is_selected(Part::Flip) {
         for algorithm in algorithms() {
-            let row = flip::run(&scene, &naru, args.flips, algorithm)?;
-            add(&mut report, row);
+            let row = flip::measure_endpoint_flips(&testbed, &naru, args.flips, algorithm)?;
+            print_and_add_row(&mut report, row);
         }
     }
-    if wanted(Part::Scale) {
-        add_sizes(&mut report, &scene, &args.sizes, args.updates)?;
+    if is_selected(Part::Scale) {
+        add_size_rows(&mut report, &testbed, &args.sizes, args.updates)?;
     }
-    if wanted(Part::Maglev) {
+    if is_selected(Part::Maglev) {
         for backends in [100, 1_000, 10_000] {
-            add(&mut report, maglev::run(backends, BUILDS));
+            print_and_add_row(
+                &mut report,
+                maglev::measure_table_build(backends, MAGLEV_BUILD_COUNT),
+            );
         }
     }
-    if wanted(Part::Churn) {
+    if is_selected(Part::Churn) {
         for algorithm in algorithms() {
-            let row = churn::run(&scene, &naru, algorithm, args.changes)?;
-            add(&mut report, row);
+            let row = churn::measure_churn(&testbed, &naru, algorithm, args.changes)?;
+            print_and_add_row(&mut report, row);
         }
     }
-    scene.lab.teardown()?;
-    judge(&mut report);
-    // Cases in which a packet follows a file.
+    testbed.lab.teardown()?;
+    check_targets(&mut report);
+    // Chart only the rows that measure the latency from a manifest change to a packet.
     let bars = report.rows.iter().filter_map(|row| {
-        row.get("changes")?;
-        let value = row.get("p50_ms")?;
-        Some(Bar::new(&row.case, value, value, row.get("p99_ms")?))
+        row.json_number("changes")?;
+        let value = row.json_number("p50_ms")?;
+        Some(Bar::new(
+            &row.case_name,
+            value,
+            value,
+            row.json_number("p99_ms")?,
+        ))
     });
     let chart = Chart {
         title: "From a changed EndpointSlice to the first packet that follows",
-        axis: "milliseconds: the median, and from there to the 99th percentile",
-        bound: Some(PROPAGATION),
+        axis_label: "milliseconds: median, with a line to the 99th percentile",
+        target_line: Some(MAX_PROPAGATION_MS),
         bars: &bars.collect::<Vec<_>>(),
         logarithmic: true,
     };
-    report.draw("update.svg", &chart)?;
+    report.add_chart("update.svg", &chart)?;
     Ok(report)
 }
 
-/// An agent at each size, with its memory and its maps.
-pub(crate) fn sizes(report: &mut Report, sizes: &[Size], changes: u32) -> Result<()> {
-    let scene = Scene::build(0)?;
-    add_sizes(report, &scene, sizes, changes)?;
-    scene.lab.teardown()?;
-    judge(report);
+/// Measures the agent's startup time, update latency and memory use at each configuration size, on
+/// a newly built LAN.
+pub(crate) fn measure_agent_at_sizes(
+    report: &mut Report,
+    sizes: &[ConfigSize],
+    changes: u32,
+) -> Result<()> {
+    let testbed = Testbed::build(0)?;
+    add_size_rows(report, &testbed, sizes, changes)?;
+    testbed.lab.teardown()?;
+    check_targets(report);
     Ok(())
 }
 
-fn add_sizes(report: &mut Report, scene: &Scene, sizes: &[Size], changes: u32) -> Result<()> {
-    let naru = crate::naru()?;
+fn add_size_rows(
+    report: &mut Report,
+    testbed: &Testbed,
+    sizes: &[ConfigSize],
+    changes: u32,
+) -> Result<()> {
+    let naru = crate::naru_binary_path()?;
     for size in sizes {
-        add(report, scale::run(scene, &naru, *size, changes)?);
+        print_and_add_row(
+            report,
+            scale::measure_config_size(testbed, &naru, *size, changes)?,
+        );
     }
     Ok(())
 }
 
-fn add(report: &mut Report, row: Row) {
-    println!("{}", row.line());
+fn print_and_add_row(report: &mut Report, row: Row) {
+    println!("{}", row.format_line());
     report.rows.push(row);
 }
 
-/// Pods of these benchmarks are on the node that balances.
-fn name(algorithm: Algorithm) -> String {
-    Kind::Naru(algorithm, Mode::Local).name()
+/// Returns the candidate name for `algorithm`. The mode is always `local`, because these benchmarks
+/// run their pods on the balancing node.
+fn candidate_name(algorithm: Algorithm) -> String {
+    CandidateKind::Naru(algorithm, Mode::Local).name()
 }
 
-fn judge(report: &mut Report) {
+fn check_targets(report: &mut Report) {
     for row in &report.rows {
-        let case = &row.case;
-        if let Some(time) = row.get("p99_ms").filter(|_| row.get("flips").is_some()) {
-            let what = format!("{case}: p99 {time:.1} ms, wanted {PROPAGATION} at most");
-            report.bounds.push((what, time <= PROPAGATION));
+        let case = &row.case_name;
+        if let Some(time) = row
+            .json_number("p99_ms")
+            .filter(|_| row.json_number("flips").is_some())
+        {
+            let description =
+                format!("{case}: p99 {time:.1} ms, target at most {MAX_PROPAGATION_MS}");
+            report
+                .target_checks
+                .push((description, time <= MAX_PROPAGATION_MS));
         }
         let memory = row
-            .get("rss_anon_mib")
-            .filter(|_| row.get("services") == Some(1_000.0));
+            .json_number("rss_anon_mib")
+            .filter(|_| row.json_number("services") == Some(1_000.0));
         if let Some(memory) = memory {
-            let what = format!("{case}: RssAnon {memory:.1} MiB, wanted {MEMORY} at most");
-            report.bounds.push((what, memory <= MEMORY));
+            let description =
+                format!("{case}: RssAnon {memory:.1} MiB, target at most {MAX_MEMORY_MIB}");
+            report
+                .target_checks
+                .push((description, memory <= MAX_MEMORY_MIB));
         }
-        if let Some(broken) = row.get("covered_broken") {
-            let what = format!("{case}: {broken} connections to pods that stay were broken");
-            report.bounds.push((what, broken == 0.0));
+        if let Some(broken) = row.json_number("covered_broken") {
+            let description = format!("{case}: {broken} connections to stable pods were broken");
+            report.target_checks.push((description, broken == 0.0));
         }
     }
 }

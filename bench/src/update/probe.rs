@@ -1,4 +1,5 @@
-//! Requests one after the other, to see when another pod begins to answer.
+//! A UDP client that sends requests at a fixed rate to detect when a different pod starts
+//! answering.
 
 use std::{
     io::ErrorKind,
@@ -9,146 +10,164 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail};
-use naru_lab::MARK;
+use naru_lab::PROBE_PREFIX;
 
-/// How often the client asks.
-const PERIOD: Duration = Duration::from_micros(200);
-/// How long an answer is waited for; what comes later is lost.
-const PATIENCE: Duration = Duration::from_millis(200);
-/// How long a change may take at all.
-const LONGEST: Duration = Duration::from_secs(60);
+/// Interval between two requests.
+const REQUEST_INTERVAL: Duration = Duration::from_micros(200);
+/// Time after which an unanswered request counts as lost.
+const REPLY_TIMEOUT: Duration = Duration::from_millis(200);
+/// Maximum time for an endpoint change to take effect.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Where requests come from.
+/// Selects whether requests share one source socket or each use a new one.
 #[derive(Debug)]
-pub(super) enum From {
-    /// Each from a port of its own: a new flow every time.
-    Fresh,
-    /// All from one: a flow that goes on.
-    One(Rc<UdpSocket>),
+pub(super) enum SourceSocket {
+    /// A new socket and source port for each request, so that every request is a new flow.
+    NewPerRequest,
+    /// One socket for all requests, so that they form one long-lived flow.
+    Shared(Rc<UdpSocket>),
 }
 
-/// Asks an address over UDP, from the namespace that the calling thread is in.
+/// Sends numbered UDP requests from the calling thread's network namespace, and tracks which pod
+/// answers.
 #[derive(Debug)]
 pub(super) struct Prober {
-    to: SocketAddr,
-    from: From,
-    /// How many requests were sent, which is also the number of the last one.
-    sent: u64,
-    /// Requests that are not answered yet: the number, when it was sent, and from where.
-    waiting: Vec<(u64, Instant, Rc<UdpSocket>)>,
-    lost: u64,
-    /// The newest request that was answered, and the pod's name or the address that it was asked at.
-    newest: (u64, String),
+    target: SocketAddr,
+    source: SourceSocket,
+    /// Number of requests sent, which is also the sequence number of the latest request.
+    requests_sent: u64,
+    /// The unanswered requests, as (sequence number, send time, socket).
+    pending_requests: Vec<(u64, Instant, Rc<UdpSocket>)>,
+    requests_lost: u64,
+    /// The highest answered sequence number and the pod that answered it, identified by its name or
+    /// by the address that received the request.
+    latest_reply: (u64, String),
 }
 
 // === impl Prober ===
 
 impl Prober {
-    pub(super) fn new(to: SocketAddr, from: From) -> Self {
+    pub(super) fn new(target: SocketAddr, source: SourceSocket) -> Self {
         Self {
-            to,
-            from,
-            sent: 0,
-            waiting: Vec::new(),
-            lost: 0,
-            newest: (0, String::new()),
+            target,
+            source,
+            requests_sent: 0,
+            pending_requests: Vec::new(),
+            requests_lost: 0,
+            latest_reply: (0, String::new()),
         }
     }
 
-    /// The pod that gave the newest answer.
-    pub(super) fn pod(&self) -> &str {
-        &self.newest.1
+    /// Returns the pod that answered the most recent request that has a reply.
+    pub(super) fn latest_pod(&self) -> &str {
+        &self.latest_reply.1
     }
 
-    /// Goes on asking until the newest answer is from a pod of which this is true; gives when that
-    /// was.
-    pub(super) fn until(&mut self, is_wanted: impl Fn(&str) -> bool) -> Result<Instant> {
-        let began = Instant::now();
-        while began.elapsed() < LONGEST {
-            self.ask()?;
-            if self.newest.0 > 0 && is_wanted(self.pod()) {
+    /// Sends requests until the latest reply comes from a pod that satisfies `is_expected`. Returns
+    /// the time at which that happened.
+    pub(super) fn probe_until(&mut self, is_expected: impl Fn(&str) -> bool) -> Result<Instant> {
+        let start = Instant::now();
+        while start.elapsed() < CHANGE_TIMEOUT {
+            self.send_request()?;
+            if self.latest_reply.0 > 0 && is_expected(self.latest_pod()) {
                 return Ok(Instant::now());
             }
         }
-        bail!("nobody else answers after {} s", LONGEST.as_secs())
+        bail!(
+            "no reply from the expected pod after {} s",
+            CHANGE_TIMEOUT.as_secs()
+        )
     }
 
-    /// Goes on asking for a while: not in step with anything that the agent does at regular times.
-    pub(super) fn rest(&mut self) -> Result<()> {
-        let began = Instant::now();
-        let long = Duration::from_micros(fastrand::u64(50_000..100_000));
-        while began.elapsed() < long {
-            self.ask()?;
+    /// Sends requests for a random 50 to 100 ms, so that changes are not synchronized with the
+    /// agent's periodic work.
+    pub(super) fn probe_for_random_delay(&mut self) -> Result<()> {
+        let start = Instant::now();
+        let duration = Duration::from_micros(fastrand::u64(50_000..100_000));
+        while start.elapsed() < duration {
+            self.send_request()?;
         }
         Ok(())
     }
 
-    /// Waits for the last answers; gives how many requests were never answered.
-    pub(super) fn finish(mut self) -> u64 {
-        while !self.waiting.is_empty() {
-            sleep(PERIOD);
-            self.receive();
+    /// Waits until all pending requests are answered or have timed out. Returns the total number of
+    /// lost requests.
+    pub(super) fn finish_and_count_lost(mut self) -> u64 {
+        while !self.pending_requests.is_empty() {
+            sleep(REQUEST_INTERVAL);
+            self.collect_replies();
         }
-        self.lost
+        self.requests_lost
     }
 
-    /// Sends at its pace whether answers come or not: a lost one holds nobody up.
-    fn ask(&mut self) -> Result<()> {
-        let began = Instant::now();
-        let socket = match &self.from {
-            From::Fresh => connect(self.to)?,
-            From::One(socket) => Rc::clone(socket),
+    /// Sends one request, sleeps for the rest of the interval and collects replies. Never waits for
+    /// a reply, so a lost request does not delay the next.
+    fn send_request(&mut self) -> Result<()> {
+        let start = Instant::now();
+        let socket = match &self.source {
+            SourceSocket::NewPerRequest => connect_udp_socket(self.target)?,
+            SourceSocket::Shared(socket) => Rc::clone(socket),
         };
-        self.sent += 1;
-        // What cannot be sent is lost: no route, or the error that an earlier one met.
-        let _ = socket.send(format!("{MARK}{}", self.sent).as_bytes());
-        self.waiting.push((self.sent, began, socket));
-        sleep(PERIOD.saturating_sub(began.elapsed()));
-        self.receive();
+        self.requests_sent += 1;
+        // A failed send counts as a lost request. Possible causes are a missing route or an ICMP
+        // error for an earlier request.
+        let _ = socket.send(format!("{PROBE_PREFIX}{}", self.requests_sent).as_bytes());
+        self.pending_requests
+            .push((self.requests_sent, start, socket));
+        sleep(REQUEST_INTERVAL.saturating_sub(start.elapsed()));
+        self.collect_replies();
         Ok(())
     }
 
-    fn receive(&mut self) {
-        let sockets = self.waiting.iter().map(|(.., socket)| socket);
-        for (number, pod) in sockets.flat_map(|it| answers(it)).collect::<Vec<_>>() {
-            self.waiting.retain(|(waiting, ..)| *waiting != number);
-            // One that comes late tells of the past.
-            if number > self.newest.0 {
-                self.newest = (number, pod);
+    fn collect_replies(&mut self) {
+        let sockets = self.pending_requests.iter().map(|(.., socket)| socket);
+        for (number, pod) in sockets
+            .flat_map(|socket| read_replies(socket))
+            .collect::<Vec<_>>()
+        {
+            self.pending_requests
+                .retain(|(pending_number, ..)| *pending_number != number);
+            // A reply that arrives out of order does not show the current backend.
+            if number > self.latest_reply.0 {
+                self.latest_reply = (number, pod);
             }
         }
-        let waiting = self.waiting.len();
-        self.waiting
-            .retain(|(_, sent, _)| sent.elapsed() < PATIENCE);
-        self.lost += (waiting - self.waiting.len()) as u64;
+        let pending_before = self.pending_requests.len();
+        self.pending_requests
+            .retain(|(_, sent, _)| sent.elapsed() < REPLY_TIMEOUT);
+        self.requests_lost += (pending_before - self.pending_requests.len()) as u64;
     }
 }
 
-/// A socket of this namespace, to which answers come from nowhere else.
-pub(super) fn connect(to: SocketAddr) -> Result<Rc<UdpSocket>> {
-    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).context("a socket")?;
+/// Creates a non-blocking UDP socket in the current network namespace and connects it to `target`.
+pub(super) fn connect_udp_socket(target: SocketAddr) -> Result<Rc<UdpSocket>> {
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).context("binding a UDP socket")?;
     socket.set_nonblocking(true)?;
-    socket.connect(to)?;
+    socket.connect(target)?;
     Ok(Rc::new(socket))
 }
 
-/// All that has come to a socket: the number of each request, and the pod that answers it.
-fn answers(socket: &UdpSocket) -> Vec<(u64, String)> {
-    let mut answers = Vec::new();
+/// Reads all queued replies from a socket. Returns the sequence number and the answering pod of
+/// each.
+fn read_replies(socket: &UdpSocket) -> Vec<(u64, String)> {
+    let mut replies = Vec::new();
     let mut buffer = [0; 512];
     loop {
         match socket.recv(&mut buffer) {
-            Ok(length) => answers.extend(parse(&buffer[..length])),
-            // The report of an unreachable port; who asks may still be answered.
+            Ok(length) => replies.extend(parse_reply(&buffer[..length])),
+            // An ICMP port unreachable error; replies to other requests may still be queued.
             Err(error) if error.kind() == ErrorKind::ConnectionRefused => {}
-            Err(_) => return answers,
+            Err(_) => return replies,
         }
     }
 }
 
-fn parse(answer: &[u8]) -> Option<(u64, String)> {
-    let (pod, request) = std::str::from_utf8(answer).ok()?.split_once('\n')?;
-    Some((request.strip_prefix(MARK)?.parse().ok()?, pod.to_owned()))
+fn parse_reply(reply: &[u8]) -> Option<(u64, String)> {
+    let (pod, request) = std::str::from_utf8(reply).ok()?.split_once('\n')?;
+    Some((
+        request.strip_prefix(PROBE_PREFIX)?.parse().ok()?,
+        pod.to_owned(),
+    ))
 }
 
 #[cfg(test)]
@@ -157,30 +176,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn another_pod_is_seen_by_its_first_answer_and_silence_is_lost() {
+    fn prober_detects_the_first_reply_of_a_new_pod_and_counts_unanswered_requests_as_lost() {
         let server = UdpSocket::bind("127.0.0.1:0").unwrap();
-        let to = server.local_addr().unwrap();
-        let (seen, has_seen) = std::sync::mpsc::channel();
+        let target = server.local_addr().unwrap();
+        let (first_pod_seen_tx, first_pod_seen_rx) = std::sync::mpsc::channel();
         let serving = std::thread::spawn(move || {
             for pod in ["a", "a", "", "b"] {
-                // Of answers that come together, the prober sees only the newest.
+                // Wait until the prober has seen pod "a": if replies arrive together, it reports
+                // only the latest.
                 if pod == "b" {
-                    has_seen.recv().unwrap();
+                    first_pod_seen_rx.recv().unwrap();
                 }
                 let mut buffer = [0; 64];
                 let (length, client) = server.recv_from(&mut buffer).unwrap();
-                let answer = [pod.as_bytes(), b"\n", &buffer[..length]].concat();
+                let reply = [pod.as_bytes(), b"\n", &buffer[..length]].concat();
                 if !pod.is_empty() {
-                    server.send_to(&answer, client).unwrap();
+                    server.send_to(&reply, client).unwrap();
                 }
             }
         });
-        let mut prober = Prober::new(to, From::One(connect(to).unwrap()));
-        prober.until(|pod| pod == "a").unwrap();
-        seen.send(()).unwrap();
-        prober.until(|pod| pod != "a").unwrap();
-        assert_eq!((prober.pod(), prober.newest.0), ("b", 4));
+        let mut prober = Prober::new(
+            target,
+            SourceSocket::Shared(connect_udp_socket(target).unwrap()),
+        );
+        prober.probe_until(|pod| pod == "a").unwrap();
+        first_pod_seen_tx.send(()).unwrap();
+        prober.probe_until(|pod| pod != "a").unwrap();
+        assert_eq!((prober.latest_pod(), prober.latest_reply.0), ("b", 4));
         serving.join().unwrap();
-        assert!(prober.finish() >= 1);
+        assert!(prober.finish_and_count_lost() >= 1);
     }
 }

@@ -1,4 +1,5 @@
-//! Reconciling at a size: everything at the start, and one endpoint of one service.
+//! Measures reconciliation at a given configuration size: the initial full sync, and changes to one
+//! endpoint of one service.
 
 use std::{
     fs,
@@ -12,125 +13,157 @@ use anyhow::{Context, Result, ensure};
 use naru_lab::{Agent, Endpoint, Manifests, Protocol, ServiceSpec};
 
 use super::{
-    probe::{From, Prober, connect},
-    testbed::{PORT, Scene, endpoint, publish, slice_file, wait_services},
+    probe::{Prober, SourceSocket, connect_udp_socket},
+    testbed::{
+        POD_PORT, Testbed, generated_endpoint, slice_file_name, wait_for_services,
+        write_manifest_atomically,
+    },
 };
-use crate::{args::Size, maps, report::Row};
+use crate::{args::ConfigSize, maps, report::Row};
 
-/// Kubernetes puts no more endpoints into a slice.
-const SLICE: usize = 100;
-/// Services that share an address, on different ports.
-const SHARING: usize = 100;
-/// After so long no more changes are begun at a size.
-const LIMIT: Duration = Duration::from_secs(120);
+/// Maximum number of endpoints per EndpointSlice, which is Kubernetes' default.
+const ENDPOINTS_PER_SLICE: usize = 100;
+/// Number of idle services that share one VIP on different ports.
+const SERVICES_PER_VIP: usize = 100;
+/// Time limit per configuration size, after which no further change is started.
+const TIME_LIMIT_PER_SIZE: Duration = Duration::from_secs(120);
 
-/// Starts the agent at this size, changes an endpoint so often, and starts it again.
-pub(super) fn run(scene: &Scene, naru: &Path, size: Size, changes: u32) -> Result<Row> {
-    ensure!(size.backends > 1, "{size}: one of several backends changes");
+/// Starts the agent with a configuration of `size`, changes one endpoint up to `changes` times and
+/// restarts the agent. Returns a row with the timings and memory use.
+pub(super) fn measure_config_size(
+    testbed: &Testbed,
+    naru: &Path,
+    size: ConfigSize,
+    changes: u32,
+) -> Result<Row> {
+    ensure!(
+        size.backends_per_service > 1,
+        "{size}: this benchmark needs at least two backends per service"
+    );
     let services = size.services as usize;
-    let manifests = fill(scene, size)?;
-    let (agent, start) = scene.agent(naru, &manifests, services)?;
-    let [resting, _] = memory(&agent)?;
-    let change = || change(&manifests, size, changes as usize);
-    let (times, lost) = scene.lab.node("client").enter(change)??;
-    let [changed, peak] = memory(&agent)?;
-    let maps = maps::bytes(agent.pin_dir())? as f64 / f64::from(1 << 20);
-    let began = Instant::now();
+    let manifests = write_manifests(testbed, size)?;
+    let (agent, startup_time) = testbed.start_agent(naru, &manifests, services)?;
+    let [memory_at_start, _] = read_memory_usage(&agent)?;
+    let change = || time_endpoint_removals(&manifests, size, changes as usize);
+    let (latencies_ms, lost) = testbed.lab.netns("client").run_inside(change)??;
+    let [memory_after_changes, peak] = read_memory_usage(&agent)?;
+    let maps = maps::total_memory_bytes(agent.pin_dir())? as f64 / f64::from(1 << 20);
+    let start_time = Instant::now();
     agent.restart()?;
-    wait_services(&agent, services)?;
-    let restart = began.elapsed();
+    wait_for_services(&agent, services)?;
+    let restart = start_time.elapsed();
     agent.detach()?;
     let title = "An agent with many services × backends of each, of which one endpoint changes";
     Ok(Row::new(title, size.to_string())
-        .with("services", size.services)
-        .with("backends", size.backends)
-        .column("start, s", "start_s", start.as_secs_f64())
-        .column("restart, s", "restart_s", restart.as_secs_f64())
-        .column("changes", "changes", times.len() as f64)
-        .times("", &times)
-        .column("datagrams lost", "datagrams_lost", lost as f64)
-        .column("memory at start, MiB", "rss_anon_start_mib", resting)
-        .column("after, MiB", "rss_anon_mib", changed)
-        .column("peak, MiB", "rss_peak_mib", peak)
-        .column("maps, MiB", "maps_mib", maps))
+        .with_json_value("services", size.services)
+        .with_json_value("backends", size.backends_per_service)
+        .with_number("start, s", "start_s", startup_time.as_secs_f64())
+        .with_number("restart, s", "restart_s", restart.as_secs_f64())
+        .with_number("changes", "changes", latencies_ms.len() as f64)
+        .times_ms("", &latencies_ms)
+        .with_number("datagrams lost", "datagrams_lost", lost as f64)
+        .with_number(
+            "memory at start, MiB",
+            "rss_anon_start_mib",
+            memory_at_start,
+        )
+        .with_number("after, MiB", "rss_anon_mib", memory_after_changes)
+        .with_number("peak, MiB", "rss_peak_mib", peak)
+        .with_number("maps, MiB", "maps_mib", maps))
 }
 
-/// A directory with so much in it.
-fn fill(scene: &Scene, size: Size) -> Result<Manifests> {
-    let manifests = scene.manifests(&format!("scale-{}-{}", size.services, size.backends))?;
+/// Creates a manifest directory with the Services and EndpointSlices for `size`.
+fn write_manifests(testbed: &Testbed, size: ConfigSize) -> Result<Manifests> {
+    let manifests = testbed.create_manifest_dir(&format!(
+        "scale-{}-{}",
+        size.services, size.backends_per_service
+    ))?;
     for number in 0..size.services as usize {
-        let service = service(number);
-        manifests.service(&service)?;
-        for slice in 0..(size.backends as usize).div_ceil(SLICE) {
-            let text = slice_text(&service, number, size, slice, None);
-            manifests.write(&slice_file(&service, slice), &text)?;
+        let service = service_spec(number);
+        manifests.write_service(&service)?;
+        for slice in 0..(size.backends_per_service as usize).div_ceil(ENDPOINTS_PER_SLICE) {
+            let text = endpoint_slice_yaml(&service, number, size, slice, None);
+            manifests.write_file(&slice_file_name(&service, slice), &text)?;
         }
     }
     Ok(manifests)
 }
 
-/// Takes away the endpoint that the client's flow has, again and again: the next packet that
-/// follows is answered by another one. What was taken away comes back with the next change
-/// of its slice.
-fn change(manifests: &Manifests, size: Size, changes: usize) -> Result<(Vec<f64>, u64)> {
-    let service = service(0);
+/// Repeatedly removes the endpoint that serves the client's flow, and times how long it takes until
+/// another endpoint answers. A removed endpoint returns with the next change to its slice. Returns
+/// the latencies in milliseconds and the number of lost datagrams.
+fn time_endpoint_removals(
+    manifests: &Manifests,
+    size: ConfigSize,
+    changes: usize,
+) -> Result<(Vec<f64>, u64)> {
+    let service = service_spec(0);
     let to = (service.address, service.port).into();
-    let socket = connect(to)?;
-    // The address is announced a moment after its service is in force; what is lost until then does
-    // not count.
-    Prober::new(to, From::One(Rc::clone(&socket))).until(|_| true)?;
-    let mut prober = Prober::new(to, From::One(socket));
-    prober.until(|_| true)?;
-    let mut times = Vec::new();
-    let began = Instant::now();
-    while times.len() < changes && began.elapsed() < LIMIT {
-        prober.rest()?;
-        let current = prober.pod().to_owned();
-        let address: Ipv4Addr = current.parse().context("the answer names no address")?;
-        let index = (0..size.backends as usize).find(|it| endpoint(*it).address == address);
-        let slice = index.context("nobody's address answers")? / SLICE;
-        let text = slice_text(&service, 0, size, slice, Some(address));
-        let published = publish(manifests, &slice_file(&service, slice), &text)?;
-        let follows = prober.until(|pod| pod != current)?;
-        times.push((follows - published).as_secs_f64() * 1e3);
+    let socket = connect_udp_socket(to)?;
+    // The VIP is announced shortly after the service is applied. Use a separate prober until then,
+    // so that these losses are not counted.
+    Prober::new(to, SourceSocket::Shared(Rc::clone(&socket))).probe_until(|_| true)?;
+    let mut prober = Prober::new(to, SourceSocket::Shared(socket));
+    prober.probe_until(|_| true)?;
+    let mut latencies_ms = Vec::new();
+    let start_time = Instant::now();
+    while latencies_ms.len() < changes && start_time.elapsed() < TIME_LIMIT_PER_SIZE {
+        prober.probe_for_random_delay()?;
+        let current = prober.latest_pod().to_owned();
+        let address: Ipv4Addr = current.parse().context("the reply contains no address")?;
+        let index = (0..size.backends_per_service as usize)
+            .find(|index| generated_endpoint(*index).address == address);
+        let slice = index.context("the reply came from an unknown endpoint")? / ENDPOINTS_PER_SLICE;
+        let text = endpoint_slice_yaml(&service, 0, size, slice, Some(address));
+        let published_at =
+            write_manifest_atomically(manifests, &slice_file_name(&service, slice), &text)?;
+        let switched_at = prober.probe_until(|pod| pod != current)?;
+        latencies_ms.push((switched_at - published_at).as_secs_f64() * 1e3);
     }
-    Ok((times, prober.finish()))
+    Ok((latencies_ms, prober.finish_and_count_lost()))
 }
 
-/// The first one is asked over UDP at an address of the LAN; the others are only there.
-fn service(number: usize) -> ServiceSpec {
+/// Returns the spec of service `number`. Service 0 is probed over UDP at a LAN address; the others
+/// receive no traffic.
+fn service_spec(number: usize) -> ServiceSpec {
     let name = format!("service-{number:05}");
     if number == 0 {
         let address = Ipv4Addr::new(192, 168, 56, 11);
-        return ServiceSpec::new(&name, address, 80, PORT).over(Protocol::Udp);
+        return ServiceSpec::new(&name, address, 80, POD_PORT).with_protocol(Protocol::Udp);
     }
     let base = u32::from(Ipv4Addr::new(10, 96, 0, 0));
-    let address = Ipv4Addr::from(base + (number / SHARING) as u32);
-    ServiceSpec::new(&name, address, 1000 + (number % SHARING) as u16, PORT)
+    let address = Ipv4Addr::from(base + (number / SERVICES_PER_VIP) as u32);
+    ServiceSpec::new(
+        &name,
+        address,
+        1000 + (number % SERVICES_PER_VIP) as u16,
+        POD_PORT,
+    )
 }
 
-fn slice_text(
+fn endpoint_slice_yaml(
     service: &ServiceSpec,
     number: usize,
-    size: Size,
+    size: ConfigSize,
     slice: usize,
-    without: Option<Ipv4Addr>,
+    excluded: Option<Ipv4Addr>,
 ) -> String {
-    let backends = size.backends as usize;
-    let indices = (slice * SLICE..backends).take(SLICE);
-    let endpoints = indices.map(|index| endpoint(number * backends + index));
-    let endpoints = endpoints.filter(|it| Some(it.address) != without);
-    service.slice_yaml(slice + 1, &endpoints.collect::<Vec<Endpoint>>())
+    let backends = size.backends_per_service as usize;
+    let indices = (slice * ENDPOINTS_PER_SLICE..backends).take(ENDPOINTS_PER_SLICE);
+    let endpoints = indices.map(|index| generated_endpoint(number * backends + index));
+    let endpoints = endpoints.filter(|endpoint| Some(endpoint.address) != excluded);
+    service.endpoint_slice_yaml(slice + 1, &endpoints.collect::<Vec<Endpoint>>())
 }
 
-/// What an agent keeps in memory, MiB: its own now (`RssAnon`), and all that it ever had (`VmHWM`).
-fn memory(agent: &Agent) -> Result<[f64; 2]> {
-    let pid = agent.pid().context("the agent has ended")?;
+/// Returns the agent's current anonymous resident memory (`RssAnon`) and its peak resident memory
+/// (`VmHWM`), in MiB.
+fn read_memory_usage(agent: &Agent) -> Result<[f64; 2]> {
+    let pid = agent.pid().context("the agent has exited")?;
     let path = format!("/proc/{pid}/status");
     let status = fs::read_to_string(&path).with_context(|| path.clone())?;
     let field = |name: &str| -> Result<f64> {
         let line = status.lines().find_map(|line| line.strip_prefix(name));
-        let number = line.and_then(|it| it.trim().strip_suffix(" kB")?.parse::<f64>().ok());
+        let number = line.and_then(|value| value.trim().strip_suffix(" kB")?.parse::<f64>().ok());
         let number = number.with_context(|| format!("{path} has no {name}"))?;
         Ok(number / 1024.0)
     };

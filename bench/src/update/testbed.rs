@@ -1,5 +1,5 @@
-//! The LAN on which endpoints change: one node, a client, a few pods, and one pod that
-//! stands for any number of endpoints.
+//! The lab LAN of the `update` benchmark: one node, a client, a few ordinary pods, and one wildcard
+//! pod that answers for any number of endpoint addresses.
 
 use std::{
     fs,
@@ -13,100 +13,110 @@ use naru_lab::{
     Agent, AgentOptions, Endpoint, Lab, Manifests, PodKind, PodSpec, ServiceSpec, Topology,
 };
 
-use crate::lan::retry;
+use crate::lan::retry_until_ok;
 
-/// The node that balances, and has the pods.
+/// Name of the node that runs the agent and hosts the pods.
 pub(super) const NODE: &str = "nuc01";
-/// Pods that stay.
-pub(super) const KEPT: &str = "kept";
-/// The pod that has every address of [`ANY_NET`].
-const ANY: &str = "any";
-/// Where pods serve.
-pub(super) const PORT: u16 = 3000;
-/// The first address that `any` answers at.
-const ANY_BASE: u32 = u32::from_be_bytes([10, 128, 1, 0]);
-const ANY_NET: &str = "10.128.0.0/10";
-/// Endpoints that are on this node; no node has more pods. What comes after them is on another
-/// one, which nobody asks.
-const HERE: usize = 10_000;
-const ELSEWHERE: &str = "nuc02";
-const ELSEWHERE_BASE: u32 = u32::from_be_bytes([10, 192, 0, 0]);
-const ELSEWHERE_NET: &str = "10.192.0.0/10";
-/// How long the agent may take to have all in force.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// Name prefix of the ordinary pods, which remain endpoints throughout the churn test.
+pub(super) const STABLE_POD_PREFIX: &str = "kept";
+/// Name prefix of the wildcard pod, which answers at every address in [`WILDCARD_SUBNET`].
+const WILDCARD_POD_PREFIX: &str = "any";
+/// The port on which the pods listen.
+pub(super) const POD_PORT: u16 = 3000;
+/// The first endpoint address that the wildcard pod serves.
+const WILDCARD_BASE_ADDRESS: u32 = u32::from_be_bytes([10, 128, 1, 0]);
+const WILDCARD_SUBNET: &str = "10.128.0.0/10";
+/// Maximum number of endpoints on this node, which is more than any real node has. Further
+/// endpoints are assigned to another node and receive no traffic.
+const MAX_LOCAL_ENDPOINTS: usize = 10_000;
+const REMOTE_NODE: &str = "nuc02";
+const REMOTE_BASE_ADDRESS: u32 = u32::from_be_bytes([10, 192, 0, 0]);
+const REMOTE_SUBNET: &str = "10.192.0.0/10";
+/// Maximum time for the agent to apply all services.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The LAN. Dropping it removes all of it.
-pub(crate) struct Scene {
+/// The lab LAN of the `update` benchmark. Dropping it removes the LAN.
+pub(crate) struct Testbed {
     pub(crate) lab: Lab,
 }
 
-// === impl Scene ===
+// === impl Testbed ===
 
-impl Scene {
-    /// Builds it with so many pods that stay.
-    pub(crate) fn build(kept: usize) -> Result<Self> {
-        let mut topology = Topology::nuc_of(1);
-        topology.add_pods(KEPT, PodKind::Echo, PORT, kept);
-        topology.add_pods(ANY, PodKind::EchoAny, PORT, 1);
+impl Testbed {
+    /// Builds the LAN with the wildcard pod and `stable_pod_count` ordinary pods.
+    pub(crate) fn build(stable_pod_count: usize) -> Result<Self> {
+        let mut topology = Topology::with_node_count(1);
+        topology.add_pods(STABLE_POD_PREFIX, PodKind::Echo, POD_PORT, stable_pod_count);
+        topology.add_pods(WILDCARD_POD_PREFIX, PodKind::EchoAnyAddress, POD_PORT, 1);
         let lab = Lab::build(topology)?;
-        let any = lab.topology().pods_of(ANY).next();
-        let any = any.context("the topology has no such pod")?;
-        lab.node(&any.name)
-            .ip(&format!("route add local {ANY_NET} dev lo\n"))?;
-        lab.node(NODE)
-            .ip(&format!("route add {ANY_NET} via {}\n", any.address))?;
-        // Any neighbour on the LAN will do.
-        let router = lab.topology().address_of("client")?;
-        lab.node(NODE)
-            .ip(&format!("route add {ELSEWHERE_NET} via {router}\n"))?;
+        let wildcard_pod = lab.topology().pods_of_app(WILDCARD_POD_PREFIX).next();
+        let wildcard_pod = wildcard_pod.context("the topology has no such pod")?;
+        lab.netns(&wildcard_pod.name)
+            .run_ip_batch(&format!("route add local {WILDCARD_SUBNET} dev lo\n"))?;
+        lab.netns(NODE).run_ip_batch(&format!(
+            "route add {WILDCARD_SUBNET} via {}\n",
+            wildcard_pod.address
+        ))?;
+        // The remote subnet only needs a route, so any LAN neighbour can be the next hop.
+        let router = lab.topology().machine_address("client")?;
+        lab.netns(NODE)
+            .run_ip_batch(&format!("route add {REMOTE_SUBNET} via {router}\n"))?;
         Ok(Self { lab })
     }
 
-    /// The pods that stay.
-    pub(super) fn kept(&self) -> Vec<PodSpec> {
-        self.lab.topology().pods_of(KEPT).cloned().collect()
+    /// Returns the ordinary pods, without the wildcard pod.
+    pub(super) fn stable_pods(&self) -> Vec<PodSpec> {
+        self.lab
+            .topology()
+            .pods_of_app(STABLE_POD_PREFIX)
+            .cloned()
+            .collect()
     }
 
-    /// An empty directory of manifests, but for the node.
-    pub(super) fn manifests(&self, name: &str) -> Result<Manifests> {
+    /// Creates a manifest directory that contains only the Node object.
+    pub(super) fn create_manifest_dir(&self, name: &str) -> Result<Manifests> {
         let manifests = Manifests::create(self.lab.dir().join(name))?;
-        manifests.nodes(self.lab.topology())?;
+        manifests.write_nodes(self.lab.topology())?;
         Ok(manifests)
     }
 
-    /// Starts the agent on what a directory holds; gives how long it took until so many
-    /// services were in force.
-    pub(crate) fn agent(
+    /// Starts the agent on a manifest directory. Returns the agent and the time it took to apply
+    /// `service_count` services.
+    pub(crate) fn start_agent(
         &self,
         naru: &Path,
         manifests: &Manifests,
-        services: usize,
+        service_count: usize,
     ) -> Result<(Agent, Duration)> {
-        let began = Instant::now();
-        let options = AgentOptions::new(naru).manifests(manifests);
-        let agent = self.lab.agent(NODE, options)?;
-        wait_services(&agent, services)?;
-        Ok((agent, began.elapsed()))
+        let start = Instant::now();
+        let options = AgentOptions::new(naru).with_manifests(manifests);
+        let agent = self.lab.start_agent(NODE, options)?;
+        wait_for_services(&agent, service_count)?;
+        Ok((agent, start.elapsed()))
     }
 }
 
-/// Waits until so many services are in force.
-pub(super) fn wait_services(agent: &Agent, services: usize) -> Result<()> {
-    retry(PATIENCE, || {
-        let status = agent.json(&["status"])?;
-        let there = status["services"].as_u64().unwrap_or_default();
+/// Waits until the agent has applied at least `service_count` services.
+pub(super) fn wait_for_services(agent: &Agent, service_count: usize) -> Result<()> {
+    retry_until_ok(APPLY_TIMEOUT, || {
+        let status = agent.run_cli_json(&["status"])?;
+        let applied = status["services"].as_u64().unwrap_or_default();
         let source = &status["source"];
-        let all = there as usize >= services;
-        ensure!(all, "{there} of {services} services in force; {source}");
+        let all_applied = applied as usize >= service_count;
+        ensure!(
+            all_applied,
+            "{applied} of {service_count} services applied; {source}"
+        );
         Ok(())
     })
 }
 
-/// One of the endpoints that `any` stands for.
-pub(super) fn endpoint(number: usize) -> Endpoint {
+/// Returns generated endpoint `number`. The wildcard pod serves the first `MAX_LOCAL_ENDPOINTS`;
+/// the rest are on the remote node.
+pub(super) fn generated_endpoint(number: usize) -> Endpoint {
     let (node, base) = match number {
-        0..HERE => (NODE, ANY_BASE),
-        _ => (ELSEWHERE, ELSEWHERE_BASE),
+        0..MAX_LOCAL_ENDPOINTS => (NODE, WILDCARD_BASE_ADDRESS),
+        _ => (REMOTE_NODE, REMOTE_BASE_ADDRESS),
     };
     Endpoint {
         pod: format!("any-{number}"),
@@ -118,17 +128,21 @@ pub(super) fn endpoint(number: usize) -> Endpoint {
     }
 }
 
-/// Writes a file beside the directory and moves it to its place; gives the moment just before, from
-/// which time counts.
-pub(super) fn publish(manifests: &Manifests, file: &str, text: &str) -> Result<Instant> {
-    let draft = manifests.dir().with_extension(format!("{file}.draft"));
-    fs::write(&draft, text).with_context(|| draft.display().to_string())?;
+/// Writes a manifest atomically, by renaming a temporary file into the directory. Returns the
+/// instant just before the rename, from which latency is measured.
+pub(super) fn write_manifest_atomically(
+    manifests: &Manifests,
+    file: &str,
+    text: &str,
+) -> Result<Instant> {
+    let temp_file = manifests.dir().with_extension(format!("{file}.draft"));
+    fs::write(&temp_file, text).with_context(|| temp_file.display().to_string())?;
     let now = Instant::now();
-    fs::rename(&draft, manifests.dir().join(file)).context(file.to_owned())?;
+    fs::rename(&temp_file, manifests.dir().join(file)).context(file.to_owned())?;
     Ok(now)
 }
 
-/// The file of one of a service's slices.
-pub(super) fn slice_file(service: &ServiceSpec, number: usize) -> String {
+/// Returns the file name of a service's EndpointSlice with index `number`.
+pub(super) fn slice_file_name(service: &ServiceSpec, number: usize) -> String {
     format!("{}-endpoints-{number}.yaml", service.name)
 }

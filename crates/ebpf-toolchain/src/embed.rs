@@ -1,4 +1,4 @@
-//! The build script of a crate that embeds an object of `lb-ebpf`.
+//! Build script support for crates that embed an eBPF object built from `lb-ebpf`.
 
 use std::{
     env::var_os,
@@ -8,30 +8,33 @@ use std::{
 
 use anyhow::{Context, Result};
 
-use crate::{Built, CHOICE, GENERATOR, Toolchain};
+use crate::{BuildOutcome, GENERATOR_OBJECT, TOOLCHAIN_ENV_VAR, Toolchain};
 
-/// What an object is made of, as seen from the workspace's root.
-const INPUTS: [&str; 3] = [
+/// The source paths of the eBPF objects, relative to the workspace root. A change to any of them
+/// triggers a rebuild.
+const SOURCE_PATHS: [&str; 3] = [
     "lb-ebpf/src",
     "crates/lb-common/src",
     "crates/lb-common/Cargo.toml",
 ];
 
-/// Builds `object` for the crate, which is in the workspace of `lb-ebpf`. The crate gets it as
-/// `pub static OBJECT: &[u8]` by `include!(concat!(env!("OUT_DIR"), "/object.rs"));`.
+/// Builds the eBPF binary `object` from a build script. The calling crate must be a sibling of
+/// `lb-ebpf`. It gets the object as `pub static OBJECT: &[u8]` with
+/// `include!(concat!(env!("OUT_DIR"), "/object.rs"));`.
 ///
-/// Where the sources have an error, that file says so by `compile_error!`: the compiler shows it
-/// beside the errors of the crate itself. Everything else that fails ends the build.
-pub fn embed(object: &str) {
-    if let Err(error) = try_embed(object) {
-        // Cargo shows these lines alone; of a script that fails it shows all output.
+/// If the eBPF sources do not compile, that file contains a `compile_error!`, so the errors appear
+/// together with the crate's own. Any other failure aborts the build.
+pub fn embed_object(object: &str) {
+    if let Err(error) = try_embed_object(object) {
+        // Cargo prints only the `cargo::error` lines. If the script exited with an error, it would
+        // print all of the script's output.
         for line in format!("{error:#}").lines() {
             println!("cargo::error={line}");
         }
     }
 }
 
-fn try_embed(object: &str) -> Result<()> {
+fn try_embed_object(object: &str) -> Result<()> {
     let dir = |variable| {
         let dir = var_os(variable).map(PathBuf::from);
         dir.with_context(|| format!("cargo did not set {variable}"))
@@ -39,32 +42,32 @@ fn try_embed(object: &str) -> Result<()> {
     let package = dir("CARGO_MANIFEST_DIR")?;
     let root = package.ancestors().find(|dir| dir.join("lb-ebpf").is_dir());
     let root = root.context("no directory above this package contains lb-ebpf")?;
-    let crate_name = if object == GENERATOR {
+    let crate_name = if object == GENERATOR_OBJECT {
         "bench/ebpf"
     } else {
         "lb-ebpf"
     };
     let crate_dir = root.join(crate_name);
     let out = dir("OUT_DIR")?;
-    println!("cargo:rerun-if-env-changed={CHOICE}");
-    // A path that does not exist would make cargo run this again every time.
-    let inputs = INPUTS.iter().map(|input| root.join(input));
+    println!("cargo:rerun-if-env-changed={TOOLCHAIN_ENV_VAR}");
+    // Skip missing paths, which would make cargo rerun this script on every build.
+    let inputs = SOURCE_PATHS.iter().map(|input| root.join(input));
     let inputs = inputs.chain(["src", "Cargo.toml", "Cargo.lock"].map(|name| crate_dir.join(name)));
     for input in inputs.filter(|input| input.exists()) {
         println!("cargo:rerun-if-changed={}", input.display());
     }
-    let built = Toolchain::find()?.build(&crate_dir, &shared(&out), object)?;
-    let text = match built {
-        Built::Program(elf) => {
+    let outcome = Toolchain::find()?.build_program(&crate_dir, &shared_target_dir(&out), object)?;
+    let text = match outcome {
+        BuildOutcome::Object(elf) => {
             let copy = fs::copy(&elf, out.join(object));
             copy.with_context(|| format!("cannot copy {} to {}", elf.display(), out.display()))?;
             format!(
-                "/// The object.\npub static OBJECT: &[u8] = \
+                "/// The compiled eBPF object file.\npub static OBJECT: &[u8] = \
                  aya::include_bytes_aligned!(concat!(env!(\"OUT_DIR\"), \"/{object}\"));\n"
             )
         }
-        Built::Broken(errors) => format!(
-            "compile_error!({:?});\n/// None.\npub static OBJECT: &[u8] = &[];\n",
+        BuildOutcome::CompileErrors(errors) => format!(
+            "compile_error!({:?});\n/// Empty, because the eBPF sources do not compile.\npub static OBJECT: &[u8] = &[];\n",
             format!("the kernel part ({crate_name}) does not compile:\n\n{errors}")
         ),
     };
@@ -72,12 +75,13 @@ fn try_embed(object: &str) -> Result<()> {
     fs::write(&included, text).with_context(|| format!("cannot write {}", included.display()))
 }
 
-/// Where objects are built: one place for all profiles and crates, so that each is built once.
-/// Cargo marks its build directory by a file, and that of each target inside it.
-fn shared(out: &Path) -> PathBuf {
-    let marked = |dir: &&Path| dir.join("CACHEDIR.TAG").is_file();
-    let target = out.ancestors().find(marked).unwrap_or(out);
-    let is_triple = var_os("TARGET").is_some_and(|it| target.ends_with(it));
+/// Returns the target directory for eBPF builds. All profiles and crates share it, so that each
+/// object is built once. Cargo puts a `CACHEDIR.TAG` file into its target directory and into each
+/// per-triple subdirectory.
+fn shared_target_dir(out: &Path) -> PathBuf {
+    let has_cachedir_tag = |dir: &&Path| dir.join("CACHEDIR.TAG").is_file();
+    let target = out.ancestors().find(has_cachedir_tag).unwrap_or(out);
+    let is_triple = var_os("TARGET").is_some_and(|triple| target.ends_with(triple));
     target
         .parent()
         .filter(|_| is_triple)
@@ -92,22 +96,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_build_without_bpf_linker_ends_with_what_to_install() {
+    fn a_build_without_bpf_linker_fails_with_install_instructions() {
         if var_os("OUT_DIR").is_some() {
-            return embed(crate::PROGRAM);
+            return embed_object(crate::DATAPATH_OBJECT);
         }
-        // This test once more, as a build script where nothing is installed.
-        let mut script = Command::new(env::current_exe().expect("this program"));
+        // Run this test again in a subprocess, acting as a build script on a machine with no tools
+        // installed.
+        let mut script = Command::new(env::current_exe().expect("the path of the test binary"));
         script
             .args(["--nocapture", "a_build_without_bpf_linker"])
-            .env_remove(CHOICE)
+            .env_remove(TOOLCHAIN_ENV_VAR)
             .env("CARGO_HOME", "/nonexistent")
             .env("PATH", "/nonexistent")
             .env("OUT_DIR", "/nonexistent");
-        let output = script.output().expect("it runs");
-        let told = String::from_utf8_lossy(&output.stdout);
+        let output = script.output().expect("the subprocess starts");
+        let stdout = String::from_utf8_lossy(&output.stdout);
         let program = "cargo::error=Naru's kernel program";
         let command = "cargo::error=    cargo binstall bpf-linker@";
-        assert!(told.contains(program) && told.contains(command), "{told}");
+        assert!(
+            stdout.contains(program) && stdout.contains(command),
+            "{stdout}"
+        );
     }
 }

@@ -1,10 +1,10 @@
-//! Keeps the settings of one cargo out of another.
+//! Keeps the environment variables of the calling cargo out of the nested eBPF build.
 
 use std::{ffi::OsStr, process::Command};
 
-/// Settings of cargo that are the user's rather than those of the cargo that calls:
-/// where packages are kept, and how they are fetched.
-const KEPT: [&str; 6] = [
+/// Prefixes of cargo variables that the nested build inherits. They are the user's settings, such
+/// as where packages are stored and how they are fetched.
+const INHERITED_PREFIXES: [&str; 6] = [
     "CARGO_HOME",
     "CARGO_HTTP_",
     "CARGO_NET_",
@@ -13,30 +13,35 @@ const KEPT: [&str; 6] = [
     "CARGO_TERM_",
 ];
 
-const DROPPED: [&str; 5] = ["CARGO", "RUSTC", "RUSTDOC", "RUSTFLAGS", "RUSTUP_TOOLCHAIN"];
+const REMOVED_PREFIXES: [&str; 5] = ["CARGO", "RUSTC", "RUSTDOC", "RUSTFLAGS", "RUSTUP_TOOLCHAIN"];
 
-/// Removes from `command` what a calling cargo or rustup has set for its own compiler.
+/// Removes from `command` the environment variables that a calling cargo or rustup set for its own
+/// compiler.
 ///
-/// Without it, a build inside of a build script would take the outer toolchain, its
-/// flags and its target directory, or would wait for a lock that the outer one holds.
-pub(crate) fn scrub(command: &mut Command) {
+/// Otherwise a build started by a build script would use the outer toolchain, flags and target
+/// directory, or would block on a lock that the outer cargo holds.
+pub(crate) fn remove_outer_toolchain_vars(command: &mut Command) {
     for (name, _) in std::env::vars_os() {
-        if is_foreign(&name) {
+        if is_outer_toolchain_var(&name) {
             command.env_remove(name);
         }
     }
 }
 
-fn is_foreign(name: &OsStr) -> bool {
+fn is_outer_toolchain_var(name: &OsStr) -> bool {
     let Some(name) = name.to_str() else {
         return false;
     };
-    // The outer toolchain's libraries; another compiler has its own.
+    // This path points to the outer toolchain's libraries; the eBPF compiler has its own.
     if name == "LD_LIBRARY_PATH" {
         return true;
     }
-    DROPPED.iter().any(|prefix| name.starts_with(prefix))
-        && !KEPT.iter().any(|prefix| name.starts_with(prefix))
+    REMOVED_PREFIXES
+        .iter()
+        .any(|prefix| name.starts_with(prefix))
+        && !INHERITED_PREFIXES
+            .iter()
+            .any(|prefix| name.starts_with(prefix))
 }
 
 #[cfg(test)]
@@ -44,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_outer_cargo_sets_is_foreign_and_what_the_user_sets_is_not() {
+    fn variables_set_by_the_outer_cargo_are_removed_and_user_settings_are_inherited() {
         for name in [
             "CARGO",
             "CARGO_ENCODED_RUSTFLAGS",
@@ -56,7 +61,7 @@ mod tests {
             "RUSTUP_TOOLCHAIN",
             "LD_LIBRARY_PATH",
         ] {
-            assert!(is_foreign(name.as_ref()), "{name}");
+            assert!(is_outer_toolchain_var(name.as_ref()), "{name}");
         }
         for name in [
             "CARGO_HOME",
@@ -65,7 +70,7 @@ mod tests {
             "PATH",
             "HOME",
         ] {
-            assert!(!is_foreign(name.as_ref()), "{name}");
+            assert!(!is_outer_toolchain_var(name.as_ref()), "{name}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Looks for the parts of a toolchain. Changes nothing.
+//! Locates the installed components of an eBPF toolchain, without installing or changing anything.
 
 use std::{
     env,
@@ -11,19 +11,21 @@ use crate::{NIGHTLY, TARGET};
 const DEBIAN_BIN: &str = "/usr/bin";
 const DEBIAN_RUSTLIB: &str = "/usr/lib/rustlib";
 
-/// Where Debian's compiler is, if it is installed together with its `core` for eBPF.
-pub(crate) fn debian() -> Option<PathBuf> {
+/// Returns the bin directory of Debian's Rust toolchain, if it is installed together with its
+/// `core` for eBPF.
+pub(crate) fn find_debian_bin_dir() -> Option<PathBuf> {
     let bin = PathBuf::from(DEBIAN_BIN);
     let core = Path::new(DEBIAN_RUSTLIB).join(TARGET).join("lib");
     let programs = ["cargo", "rustc"].map(|program| bin.join(program));
     (core.is_dir() && programs.iter().all(|file| file.is_file())).then_some(bin)
 }
 
-/// Where rustup's nightly is, if it has the component `rust-src`.
-pub(crate) fn nightly() -> Option<PathBuf> {
-    let mut rustc = Command::new(find("rustup")?);
-    crate::env::scrub(&mut rustc);
-    // A probe must not make rustup download what it looks for.
+/// Returns the bin directory of the pinned rustup nightly, if it is installed with the `rust-src`
+/// component.
+pub(crate) fn find_nightly_bin_dir() -> Option<PathBuf> {
+    let mut rustc = Command::new(find_executable("rustup")?);
+    crate::env::remove_outer_toolchain_vars(&mut rustc);
+    // Prevent rustup from downloading the toolchain if it is missing.
     rustc.env("RUSTUP_AUTO_INSTALL", "0");
     let output = rustc
         .args(["run", NIGHTLY, "rustc", "--print", "sysroot"])
@@ -34,9 +36,9 @@ pub(crate) fn nightly() -> Option<PathBuf> {
     (output.status.success() && core.is_dir()).then(|| sysroot.join("bin"))
 }
 
-/// Looks for a program in PATH, where `cargo install` puts it, and where administrators' programs
-/// are, which ordinary users on Debian do not have in their PATH.
-pub fn find(program: &str) -> Option<PathBuf> {
+/// Searches for an executable in `PATH`, in cargo's bin directory, and in `/usr/sbin` and `/sbin`,
+/// which are not in the `PATH` of ordinary users on Debian.
+pub fn find_executable(program: &str) -> Option<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
     env::split_paths(&path)
         .chain(cargo_home().map(|home| home.join("bin")))
@@ -45,7 +47,7 @@ pub fn find(program: &str) -> Option<PathBuf> {
         .find(|file| file.is_file())
 }
 
-/// Where cargo keeps what it installs and downloads.
+/// Returns cargo's home directory: `CARGO_HOME`, or `~/.cargo` if the variable is unset.
 pub fn cargo_home() -> Option<PathBuf> {
     let home = env::var_os("CARGO_HOME").map(PathBuf::from);
     home.or_else(|| Some(env::home_dir()?.join(".cargo")))

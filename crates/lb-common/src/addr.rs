@@ -1,19 +1,19 @@
-//! Addresses, ports and 5-tuples as they stand on the wire.
+//! IP addresses, ports and 5-tuples in network byte order.
 
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// The 32-bit word `::ffff` of an IPv4-mapped IPv6 address, in memory order.
-const MAPPED: u32 = 0x0000_ffff_u32.to_be();
+const V4_MAPPED_WORD: u32 = 0x0000_ffff_u32.to_be();
 
 /// An IPv4 or IPv6 address in network byte order, 16 bytes.
 ///
-/// IPv4 addresses are held as IPv4-mapped IPv6 addresses (`::ffff:a.b.c.d`, RFC
-/// 4291 section 2.5.5.2), so both families share one key layout and one path.
+/// IPv4 addresses are stored as IPv4-mapped IPv6 addresses (`::ffff:a.b.c.d`, RFC 4291 section
+/// 2.5.5.2), so both families share one key layout and one code path.
 #[repr(C)]
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Addr([u32; 4]);
 
-/// Which protocol's header carries an [`Addr`].
+/// The address family (IP version) of an [`Addr`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Family {
     /// IPv4, RFC 791.
@@ -23,7 +23,7 @@ pub enum Family {
 }
 
 impl Family {
-    /// The family of an address.
+    /// Returns the family of an IP address.
     pub const fn of(ip: IpAddr) -> Self {
         match ip {
             IpAddr::V4(_) => Self::V4,
@@ -31,7 +31,7 @@ impl Family {
         }
     }
 
-    /// The name as Kubernetes writes it: `IPv4`, `IPv6`.
+    /// Returns the name that Kubernetes uses for the family: `IPv4` or `IPv6`.
     pub const fn name(self) -> &'static str {
         match self {
             Self::V4 => "IPv4",
@@ -47,61 +47,65 @@ impl core::fmt::Display for Family {
 }
 
 impl Addr {
-    /// The all-zero address: "none" wherever a map value may lack an address.
+    /// The all-zero address. In map values it means that no address is set.
     pub const UNSPECIFIED: Self = Self([0; 4]);
 
-    /// From the four address bytes of an IPv4 header, read as one native word.
+    /// Creates an address from the four address bytes of an IPv4 header, loaded as one `u32`
+    /// without byte swapping.
     #[inline(always)]
     pub const fn from_v4_word(word: u32) -> Self {
-        Self([0, 0, MAPPED, word])
+        Self([0, 0, V4_MAPPED_WORD, word])
     }
 
-    /// From the sixteen address bytes of an IPv6 header, read as native words.
+    /// Creates an address from the sixteen address bytes of an IPv6 header, loaded as four `u32`s
+    /// without byte swapping.
     #[inline(always)]
     pub const fn from_words(words: [u32; 4]) -> Self {
         Self(words)
     }
 
-    /// The address as four native words in memory order.
+    /// Returns the address as four `u32`s in network byte order.
     #[inline(always)]
     pub const fn words(&self) -> [u32; 4] {
         self.0
     }
 
-    /// The last four bytes in memory order: an IPv4 address as its header holds it.
+    /// Returns the last four bytes in network byte order. For an IPv4 address this is the value of
+    /// the IPv4 header field.
     #[inline(always)]
     pub const fn v4_word(&self) -> u32 {
         self.0[3]
     }
 
-    /// Whether this is an IPv4 (mapped) or a genuine IPv6 address.
+    /// Returns `V4` for an IPv4-mapped address and `V6` for any other.
     #[inline(always)]
     pub const fn family(&self) -> Family {
-        if self.0[0] == 0 && self.0[1] == 0 && self.0[2] == MAPPED {
+        if self.0[0] == 0 && self.0[1] == 0 && self.0[2] == V4_MAPPED_WORD {
             Family::V4
         } else {
             Family::V6
         }
     }
 
-    /// A copy that is loaded and stored word by word: as a whole the compiler has a function of its
-    /// own copy it, byte by byte, where it cannot see that both are apart.
+    /// Copies the address with four 32-bit loads and stores. For a plain struct copy, the compiler
+    /// calls its byte-by-byte copy routine unless it can prove that source and destination do not
+    /// overlap.
     #[inline(always)]
     #[must_use]
-    pub const fn by_words(&self) -> Self {
+    pub const fn copy_by_words(&self) -> Self {
         let [a, b, c, d] = self.0;
         Self([a, b, c, d])
     }
 
-    /// 0 where both are the same, without a branch: the kernel's verifier walks every side of every
-    /// branch.
+    /// Compares two addresses without branching. Returns 0 if they are equal and non-zero
+    /// otherwise. Branches are costly because the BPF verifier explores both sides of each.
     #[inline(always)]
-    pub const fn difference(&self, other: &Self) -> u32 {
+    pub const fn differing_bits(&self, other: &Self) -> u32 {
         let ([a, b, c, d], [e, f, g, h]) = (self.words(), other.words());
         (a ^ e) | (b ^ f) | (c ^ g) | (d ^ h)
     }
 
-    /// The loopback's address of a family.
+    /// Returns the loopback address of `family`: 127.0.0.1 or ::1.
     #[inline(always)]
     pub const fn loopback(family: Family) -> Self {
         match family {
@@ -110,13 +114,13 @@ impl Addr {
         }
     }
 
-    /// Whether no address is set.
+    /// Returns whether the address is all zeros, which means "not set".
     #[inline(always)]
     pub const fn is_unspecified(&self) -> bool {
         self.0[0] | self.0[1] | self.0[2] | self.0[3] == 0
     }
 
-    /// The address as the standard library writes it; IPv4-mapped ones as IPv4.
+    /// Converts to an `IpAddr`. An IPv4-mapped address becomes `IpAddr::V4`.
     pub fn to_ip(&self) -> IpAddr {
         let [a, b, c, d] = self.0.map(u32::from_be);
         let v6 = Ipv6Addr::from(
@@ -168,25 +172,25 @@ impl core::fmt::Display for Addr {
 pub struct Port(u16);
 
 impl Port {
-    /// From a port number in host byte order.
+    /// Creates a port from a number in host byte order.
     #[inline(always)]
     pub const fn new(port: u16) -> Self {
         Self(port.to_be())
     }
 
-    /// From the two bytes of a header, read as one native word.
+    /// Creates a port from a header field, loaded as a `u16` without byte swapping.
     #[inline(always)]
-    pub const fn from_word(word: u16) -> Self {
+    pub const fn from_network_order(word: u16) -> Self {
         Self(word)
     }
 
-    /// The two bytes of a header as one native word.
+    /// Returns the port in network byte order, ready to be stored in a header.
     #[inline(always)]
-    pub const fn word(self) -> u16 {
+    pub const fn network_order(self) -> u16 {
         self.0
     }
 
-    /// The port number in host byte order.
+    /// Returns the port number in host byte order.
     #[inline(always)]
     pub const fn get(self) -> u16 {
         u16::from_be(self.0)
@@ -217,20 +221,20 @@ impl core::fmt::Display for Port {
     }
 }
 
-/// A transport protocol that Naru balances; the value is IANA's protocol number.
+/// A transport protocol that Naru load-balances. The discriminant is the IANA protocol number.
 #[repr(u8)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Protocol {
-    /// RFC 9293.
+    /// TCP, RFC 9293.
     Tcp = 6,
-    /// RFC 768.
+    /// UDP, RFC 768.
     Udp = 17,
-    /// RFC 9260. Its checksum covers the ports, so those stay as they are.
+    /// SCTP, RFC 9260. Naru never rewrites SCTP ports, because the CRC32c checksum covers them.
     Sctp = 132,
 }
 
 impl Protocol {
-    /// The protocol with this IANA number, if Naru balances it.
+    /// Returns the protocol with this IANA number, or `None` if Naru does not load-balance it.
     #[inline(always)]
     pub const fn from_number(number: u8) -> Option<Self> {
         match number {
@@ -241,7 +245,7 @@ impl Protocol {
         }
     }
 
-    /// The lower-case name, as in `naru services`: `tcp`, `udp`, `sctp`.
+    /// Returns the lower-case name shown by `naru services`: `tcp`, `udp` or `sctp`.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Tcp => "tcp",
@@ -257,10 +261,11 @@ impl core::fmt::Display for Protocol {
     }
 }
 
-/// Source, destination and protocol of a packet: the key of the flow tables, 40 bytes.
+/// The 5-tuple of a packet, 40 bytes. It is the key of the flow tables.
 ///
-/// Always as the packet reads where the program sees it: a request carries the
-/// client as source and the VIP as destination, a reply the backend as source.
+/// Source and destination are always those of the packet at the point where the BPF program sees
+/// it. A request has the client as source and the VIP as destination; a reply has the backend as
+/// source.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Tuple {
@@ -279,7 +284,7 @@ pub struct Tuple {
 }
 
 impl Tuple {
-    /// A tuple with its padding zeroed, as a map key needs it.
+    /// Creates a tuple with zeroed padding, as required for a map key.
     #[inline(always)]
     pub const fn new(src: Addr, src_port: Port, dst: Addr, dst_port: Port, protocol: u8) -> Self {
         Self {
@@ -293,9 +298,9 @@ impl Tuple {
         }
     }
 
-    /// A tuple as it stands in memory, in words.
+    /// Decodes a tuple from its in-memory representation, read as five 64-bit words.
     pub fn from_words(words: [u64; 5]) -> Self {
-        let half = |n: usize| {
+        let u32_at = |n: usize| {
             let [a, b, c, d, e, f, g, h] = words[n / 2].to_ne_bytes();
             u32::from_ne_bytes(if n.is_multiple_of(2) {
                 [a, b, c, d]
@@ -303,40 +308,44 @@ impl Tuple {
                 [e, f, g, h]
             })
         };
-        let addr = |n: usize| Addr::from_words([half(n), half(n + 1), half(n + 2), half(n + 3)]);
-        let [a, b, c, d] = half(8).to_ne_bytes();
-        let port = |a, b| Port::from_word(u16::from_ne_bytes([a, b]));
-        let [protocol, ..] = half(9).to_ne_bytes();
+        let addr =
+            |n: usize| Addr::from_words([u32_at(n), u32_at(n + 1), u32_at(n + 2), u32_at(n + 3)]);
+        let [a, b, c, d] = u32_at(8).to_ne_bytes();
+        let port = |a, b| Port::from_network_order(u16::from_ne_bytes([a, b]));
+        let [protocol, ..] = u32_at(9).to_ne_bytes();
         Self::new(addr(0), port(a, b), addr(4), port(c, d), protocol)
     }
 
-    /// Whether both are the same, without a branch: the kernel's verifier walks every
-    /// side of every branch.
+    /// Returns whether two tuples are equal, without branching. Branches are costly because the BPF
+    /// verifier explores both sides of each.
     #[inline(always)]
-    pub fn is_same(&self, other: &Self) -> bool {
-        let ends = (&other.src, other.src_port, &other.dst, other.dst_port);
-        self.is_between(ends, other.protocol)
+    pub fn eq_branchless(&self, other: &Self) -> bool {
+        let endpoints = (&other.src, other.src_port, &other.dst, other.dst_port);
+        self.matches_endpoints(endpoints, other.protocol)
     }
 
-    /// Whether the other is that of a packet in the other direction, without a branch.
+    /// Returns whether `other` is this tuple with source and destination swapped, without
+    /// branching.
     #[inline(always)]
-    pub fn is_reverse(&self, other: &Self) -> bool {
-        let ends = (&other.dst, other.dst_port, &other.src, other.src_port);
-        self.is_between(ends, other.protocol)
+    pub fn is_reverse_of(&self, other: &Self) -> bool {
+        let endpoints = (&other.dst, other.dst_port, &other.src, other.src_port);
+        self.matches_endpoints(endpoints, other.protocol)
     }
 
     #[inline(always)]
-    fn is_between(&self, ends: (&Addr, Port, &Addr, Port), protocol: u8) -> bool {
-        let (src, src_port, dst, dst_port) = ends;
-        let ports = |src: Port, dst: Port| u32::from(src.word()) | u32::from(dst.word()) << 16;
-        let differs = self.src.difference(src)
-            | self.dst.difference(dst)
+    fn matches_endpoints(&self, endpoints: (&Addr, Port, &Addr, Port), protocol: u8) -> bool {
+        let (src, src_port, dst, dst_port) = endpoints;
+        let ports = |src: Port, dst: Port| {
+            u32::from(src.network_order()) | u32::from(dst.network_order()) << 16
+        };
+        let differs = self.src.differing_bits(src)
+            | self.dst.differing_bits(dst)
             | (ports(self.src_port, self.dst_port) ^ ports(src_port, dst_port))
             | u32::from(self.protocol ^ protocol);
         differs == 0
     }
 
-    /// The tuple of a packet in the other direction.
+    /// Returns the tuple of the opposite direction, with source and destination swapped.
     #[inline(always)]
     #[must_use]
     pub const fn reversed(&self) -> Self {
@@ -349,7 +358,7 @@ impl Tuple {
         )
     }
 
-    /// Which family the packet's addresses are of.
+    /// Returns the address family of the packet.
     #[inline(always)]
     pub const fn family(&self) -> Family {
         self.dst.family()
@@ -361,7 +370,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_hold_wire_order_and_print_as_people_write_them() {
+    fn addresses_are_stored_in_network_order_and_display_in_standard_notation() {
         let v4: IpAddr = "192.168.56.11".parse().expect("literal");
         let v6: IpAddr = "2001:db8::11".parse().expect("literal");
         assert_eq!(Addr::from(v4).to_string(), "192.168.56.11");
@@ -372,16 +381,16 @@ mod tests {
     }
 
     #[test]
-    fn ports_hold_wire_order() {
-        assert_eq!(Port::new(80).word().to_ne_bytes(), [0, 80]);
+    fn ports_are_stored_in_network_byte_order() {
+        assert_eq!(Port::new(80).network_order().to_ne_bytes(), [0, 80]);
         assert_eq!(
-            Port::from_word(u16::from_ne_bytes([0x1f, 0x90])).get(),
+            Port::from_network_order(u16::from_ne_bytes([0x1f, 0x90])).get(),
             8080
         );
     }
 
     #[test]
-    fn a_tuple_has_no_hidden_bytes() {
+    fn tuple_has_no_implicit_padding() {
         assert_eq!(size_of::<Tuple>(), 16 + 16 + 2 + 2 + 1 + 3);
     }
 }

@@ -1,50 +1,52 @@
-//! Backends and the devices that lead to them.
+//! Backend ids, forwarding modes and the values of the `BACKENDS` map.
 
-use crate::{Addr, Port, bits::Bits};
+use crate::{Addr, Port, bits::BitField};
 
-/// Names one backend for as long as any flow may remember it: index and generation.
+/// Identifies a backend by its index in the `BACKENDS` map and a generation number.
 ///
-/// The generation counts up whenever the index in map `BACKENDS` is given to another backend, so
-/// that a flow of the old one never matches the new one. Zero names none: index 0 is never used.
+/// The generation is incremented whenever the index is reused for another backend, so a flow entry
+/// of the old backend never matches the new one. Index 0 is never used, and the id 0 means "no
+/// backend".
 #[repr(transparent)]
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BackendId(pub u32);
 
 impl BackendId {
-    /// No backend.
+    /// The id that means "no backend".
     pub const NONE: Self = Self(0);
-    /// Stands in flows for the node that had the VIP before this one: what began there
-    /// is given back to it (map `FORMERS`). No entry of map `BACKENDS` has this id.
-    pub const FORMER: Self = Self(1 << Self::INDEX_BITS);
-    /// Stands in flows for whatever backend the client has reached by its own address.
-    pub const DIRECT: Self = Self(2 << Self::INDEX_BITS);
-    /// Number of bits of the index.
+    /// Pseudo id for flows that started on the VIP's previous owner node and are forwarded back to
+    /// it (map `FORMERS`). No entry of the `BACKENDS` map has this id.
+    pub const PREVIOUS_OWNER: Self = Self(1 << Self::INDEX_BITS);
+    /// Pseudo id for flows that a client opened to a backend's own IP address instead of to a VIP.
+    pub const POD_IP: Self = Self(2 << Self::INDEX_BITS);
+    /// Number of low bits of an id that hold the index into the `BACKENDS` map.
     pub const INDEX_BITS: u32 = 20;
-    const INDEX: Bits = Bits::first(Self::INDEX_BITS);
-    const GENERATION: Bits = Self::INDEX.next(10);
-    /// Generations before the count starts anew.
-    pub const GENERATIONS: u32 = Self::GENERATION.max() as u32 + 1;
+    const INDEX: BitField = BitField::lowest(Self::INDEX_BITS);
+    const GENERATION: BitField = Self::INDEX.next_field(10);
+    /// Number of distinct generations. The generation counter wraps around at this value.
+    pub const GENERATIONS: u32 = Self::GENERATION.max_value() as u32 + 1;
 
-    /// The id of `index` in its `generation` (taken modulo [`Self::GENERATIONS`]).
+    /// Creates an id from an index and a generation. The generation is taken modulo
+    /// [`Self::GENERATIONS`].
     #[inline(always)]
     pub const fn new(index: u32, generation: u32) -> Self {
-        let word = Self::INDEX.put(0, index as u64);
-        Self(Self::GENERATION.put(word, generation as u64) as u32)
+        let word = Self::INDEX.with_value(0, index as u64);
+        Self(Self::GENERATION.with_value(word, generation as u64) as u32)
     }
 
-    /// Whether it names no backend.
+    /// Returns whether this is the id 0, which means "no backend".
     #[inline(always)]
     pub const fn is_none(self) -> bool {
         self.0 == 0
     }
 
-    /// Index in map `BACKENDS`.
+    /// Returns the backend's index in the `BACKENDS` map.
     #[inline(always)]
     pub const fn index(self) -> u32 {
         Self::INDEX.get(self.0 as u64) as u32
     }
 
-    /// How often the index was given out before, modulo [`Self::GENERATIONS`].
+    /// Returns how many times the index has been reused, modulo [`Self::GENERATIONS`].
     #[inline(always)]
     pub const fn generation(self) -> u32 {
         Self::GENERATION.get(self.0 as u64) as u32
@@ -57,29 +59,31 @@ impl core::fmt::Debug for BackendId {
     }
 }
 
-/// `index.generation`, as the CLI shows it.
+/// Formats the id as `index.generation`, as the CLI shows it.
 impl core::fmt::Display for BackendId {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         write!(f, "{}.{}", self.index(), self.generation())
     }
 }
 
-/// How packets reach a backend.
+/// The forwarding mode by which packets reach a backend.
 #[repr(u8)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Mode {
-    /// On this node: destination rewritten, the stack delivers, TC egress restores the VIP.
+    /// The backend is on this node. The destination is rewritten (DNAT), the kernel's stack
+    /// delivers the packet, and TC egress applies reverse NAT to replies.
     #[default]
     Local = 0,
-    /// Anywhere: destination and source rewritten, the reply comes back to this node.
+    /// Full NAT, for a backend anywhere. Both destination and source are rewritten, so replies
+    /// return through this node.
     Nat = 1,
-    /// On a peer, a node on the same LAN that runs Naru too: the frame is handed over to
-    /// it with the packet as it is, and the reply goes straight to the client.
+    /// Direct server return, for a backend on another Naru node. The IP packet is forwarded to that
+    /// node unchanged, and replies go straight to the client.
     Dsr = 2,
 }
 
 impl Mode {
-    /// The name in tables: `local`, `nat`, `dsr`.
+    /// Returns the name shown in CLI tables: `local`, `nat` or `dsr`.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Local => "local",
@@ -95,11 +99,11 @@ impl core::fmt::Display for Mode {
     }
 }
 
-/// Value of map `BACKENDS` (key: [`BackendId::index`]), 64 bytes.
+/// Value of the `BACKENDS` map (key: [`BackendId::index`]), 64 bytes.
 ///
-/// Several words: the agent therefore writes an entry only while no slot names
-/// it (but for `alive`, `open` and `restored`, one word each), and takes a removed backend's index
-/// again only after a grace period.
+/// Writing the value is not atomic, so the agent changes it only while no slot refers to it. The
+/// exceptions are `liveness`, `accepts_new_flows` and `stateless_rev_nat`, which are one word each.
+/// The index of a removed backend is reused only after a grace period.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Backend {
@@ -109,32 +113,39 @@ pub struct Backend {
     pub port: Port,
     /// IANA protocol number, see [`crate::Protocol`].
     pub protocol: u8,
-    /// A [`Mode`] as its number.
+    /// The forwarding [`Mode`], stored as its discriminant.
     pub mode: u8,
-    /// The full id, by which an old flow tells that the index was given away.
+    /// The full id, including the generation. A flow entry compares it with its own backend id to
+    /// detect that the index has been reused.
     pub id: BackendId,
-    /// [`Self::ALIVE`], [`Self::FAILED`] or, once it is gone, 0.
-    pub alive: u32,
-    /// 1 while some slot names it: it takes new flows.
-    pub open: u32,
-    /// 1 where its replies are restored by map `PRIMARIES`: it is local, and has been there
-    /// for so long that connections which did not come by a frontend are known.
-    pub restored: u32,
-    /// The peer's own address on the LAN in `dsr` mode, else unspecified.
-    pub via: Addr,
+    /// Health of the backend: [`Self::ALIVE`], [`Self::FAILED`], or 0 after it has been removed.
+    pub liveness: u32,
+    /// 1 while at least one slot points to this backend, so that it receives new flows; otherwise
+    /// 0.
+    pub accepts_new_flows: u32,
+    /// 1 if the backend's replies are reverse-NATed without a flow entry, using the `PRIMARIES`
+    /// map. This is set for a local backend once it has existed long enough for all connections to
+    /// its own IP address to be tracked.
+    pub stateless_rev_nat: u32,
+    /// In `dsr` mode, the IP address of the node that hosts the backend. Unspecified in other
+    /// modes.
+    pub peer_addr: Addr,
     pad: [u32; 3],
 }
 
-const _: () = assert!(size_of::<Backend>() == 64, "a line of the cache");
+const _: () = assert!(
+    size_of::<Backend>() == 64,
+    "must fill exactly one cache line"
+);
 
 impl Backend {
-    /// [`Self::alive`] of a backend that exists.
+    /// Value of [`Self::liveness`] for a backend that exists and is not known to have failed.
     pub const ALIVE: u32 = 1;
-    /// [`Self::alive`] of one that exists and, as far as is known, does not answer: its
-    /// connections are left to it, and whatever may go elsewhere does.
+    /// Value of [`Self::liveness`] for a backend that exists but appears not to respond.
+    /// Established connections stay on it; traffic that can move goes to other backends.
     pub const FAILED: u32 = 2;
 
-    /// A live backend with its padding zeroed.
+    /// Creates a live backend with zeroed padding.
     pub const fn new(id: BackendId, addr: Addr, port: Port, protocol: u8, mode: Mode) -> Self {
         Self {
             addr,
@@ -142,31 +153,32 @@ impl Backend {
             protocol,
             mode: mode as u8,
             id,
-            alive: Self::ALIVE,
-            open: 0,
-            restored: 0,
-            via: Addr::UNSPECIFIED,
+            liveness: Self::ALIVE,
+            accepts_new_flows: 0,
+            stateless_rev_nat: 0,
+            peer_addr: Addr::UNSPECIFIED,
             pad: [0; 3],
         }
     }
 
-    /// The same backend, on the peer that has the address `via`.
+    /// Returns a copy whose DSR target is the node with the address `peer_addr`.
     #[must_use]
-    pub const fn on_peer(self, via: Addr) -> Self {
-        Self { via, ..self }
+    pub const fn with_peer_addr(self, peer_addr: Addr) -> Self {
+        Self { peer_addr, ..self }
     }
 
-    /// The same backend once it is gone: its entry keeps the generation.
+    /// Returns a copy marked as removed. The id is kept, so that the map entry still records the
+    /// generation.
     #[must_use]
-    pub const fn retired(&self) -> Self {
+    pub const fn to_removed(&self) -> Self {
         Self {
-            alive: 0,
-            open: 0,
+            liveness: 0,
+            accepts_new_flows: 0,
             ..*self
         }
     }
 
-    /// How packets reach it.
+    /// Returns the forwarding mode by which packets reach this backend.
     #[inline(always)]
     pub const fn mode(&self) -> Mode {
         if self.mode == Mode::Nat as u8 {
@@ -178,22 +190,24 @@ impl Backend {
         }
     }
 
-    /// Whether flows of `id` may still be sent here.
+    /// Returns whether this is backend `id` and has not been removed, so that its existing flows
+    /// can still be sent to it.
     #[inline(always)]
-    pub const fn serves(&self, id: BackendId) -> bool {
-        self.alive != 0 && self.is(id)
+    pub const fn exists_with_id(&self, id: BackendId) -> bool {
+        self.liveness != 0 && self.has_id(id)
     }
 
-    /// Whether flows of `id` that could as well go elsewhere may still be sent here.
+    /// Returns whether this is backend `id` and is neither removed nor failed. Flows that could
+    /// move to another backend stay only while this holds.
     #[inline(always)]
-    pub const fn answers(&self, id: BackendId) -> bool {
-        self.alive == Self::ALIVE && self.is(id)
+    pub const fn is_healthy_with_id(&self, id: BackendId) -> bool {
+        self.liveness == Self::ALIVE && self.has_id(id)
     }
 
-    /// Whether this is the backend `id`, alive or gone: its index has not been given to
-    /// another one since.
+    /// Returns whether this is backend `id`, even if it has been removed. False once its index has
+    /// been reused for another backend.
     #[inline(always)]
-    pub const fn is(&self, id: BackendId) -> bool {
+    pub const fn has_id(&self, id: BackendId) -> bool {
         self.id.0 == id.0
     }
 }

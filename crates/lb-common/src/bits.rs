@@ -1,51 +1,52 @@
-//! Parts of packed words. Each begins where the one before it ends, so that no two overlap.
+//! Bit fields of packed 64-bit words. Each field is defined to start where the previous one ends,
+//! so fields cannot overlap.
 
-/// Some bits of a word that stand together.
+/// A contiguous range of bits within a 64-bit word.
 #[derive(Clone, Copy)]
-pub(crate) struct Bits {
-    from: u32,
+pub(crate) struct BitField {
+    shift: u32,
     len: u32,
 }
 
-impl Bits {
-    /// The lowest `len` bits.
-    pub(crate) const fn first(len: u32) -> Self {
-        Self { from: 0, len }.checked()
+impl BitField {
+    /// Returns the field that consists of the lowest `len` bits.
+    pub(crate) const fn lowest(len: u32) -> Self {
+        Self { shift: 0, len }.assert_fits_in_word()
     }
 
-    /// The `len` bits above these.
-    pub(crate) const fn next(self, len: u32) -> Self {
-        let from = self.from + self.len;
-        Self { from, len }.checked()
+    /// Returns the field of `len` bits directly above this field.
+    pub(crate) const fn next_field(self, len: u32) -> Self {
+        let shift = self.shift + self.len;
+        Self { shift, len }.assert_fits_in_word()
     }
 
-    const fn checked(self) -> Self {
-        assert!(self.len > 0 && self.from + self.len <= u64::BITS);
+    const fn assert_fits_in_word(self) -> Self {
+        assert!(self.len > 0 && self.shift + self.len <= u64::BITS);
         self
     }
 
-    /// The highest number that they hold.
-    pub(crate) const fn max(self) -> u64 {
+    /// Returns the largest value that the field can hold.
+    pub(crate) const fn max_value(self) -> u64 {
         u64::MAX >> (u64::BITS - self.len)
     }
 
-    /// What they say in `word`.
+    /// Extracts the field's value from `word`.
     #[inline(always)]
     pub(crate) const fn get(self, word: u64) -> u64 {
-        word >> self.from & self.max()
+        word >> self.shift & self.max_value()
     }
 
-    /// Whether any of them is set in `word`.
+    /// Returns whether any bit of the field is set in `word`.
     #[inline(always)]
-    pub(crate) const fn any(self, word: u64) -> bool {
-        word & self.max() << self.from != 0
+    pub(crate) const fn is_nonzero(self, word: u64) -> bool {
+        word & self.max_value() << self.shift != 0
     }
 
-    /// The word with `value` in them. What they do not hold of it is left out.
+    /// Returns `word` with the field set to `value`. Bits of `value` that do not fit are discarded.
     #[inline(always)]
     #[must_use]
-    pub(crate) const fn put(self, word: u64, value: u64) -> u64 {
-        word & !(self.max() << self.from) | (value & self.max()) << self.from
+    pub(crate) const fn with_value(self, word: u64, value: u64) -> u64 {
+        word & !(self.max_value() << self.shift) | (value & self.max_value()) << self.shift
     }
 }
 
@@ -53,21 +54,28 @@ impl Bits {
 mod tests {
     use super::*;
 
-    const A: Bits = Bits::first(3);
-    const B: Bits = A.next(1);
-    const C: Bits = B.next(60);
+    const A: BitField = BitField::lowest(3);
+    const B: BitField = A.next_field(1);
+    const C: BitField = B.next_field(60);
 
     #[test]
-    fn no_part_changes_another() {
+    fn writing_a_bit_field_leaves_the_other_fields_unchanged() {
         for word in [0, u64::MAX, 0x0123_4567_89ab_cdef] {
-            for (part, others) in [(A, [B, C]), (B, [A, C]), (C, [A, B])] {
-                for value in [0, 1, part.max()] {
-                    let changed = part.put(word, value);
-                    assert_eq!(part.get(changed), value);
-                    assert_eq!(part.any(changed), value != 0);
-                    assert!(others.iter().all(|it| it.get(changed) == it.get(word)));
+            for (field, others) in [(A, [B, C]), (B, [A, C]), (C, [A, B])] {
+                for value in [0, 1, field.max_value()] {
+                    let changed = field.with_value(word, value);
+                    assert_eq!(field.get(changed), value);
+                    assert_eq!(field.is_nonzero(changed), value != 0);
+                    assert!(
+                        others
+                            .iter()
+                            .all(|other_field| other_field.get(changed) == other_field.get(word))
+                    );
                 }
-                assert_eq!(part.put(word, u64::MAX), part.put(word, part.max()));
+                assert_eq!(
+                    field.with_value(word, u64::MAX),
+                    field.with_value(word, field.max_value())
+                );
             }
         }
     }

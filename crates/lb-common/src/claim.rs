@@ -1,23 +1,25 @@
-//! Addresses that are answered for on the LAN: ARP and neighbour discovery.
+//! Keys and values of the `CLAIMS` map: the addresses for which this node answers ARP requests and
+//! IPv6 neighbour solicitations.
 
 use crate::Addr;
 
-/// Key of map `CLAIMS`, 20 bytes: an address, and an interface on which it is claimed.
+/// An IP address for which this node answers ARP or NDP on one interface: the key of the `CLAIMS`
+/// map, 20 bytes.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Claim {
-    /// The address.
+    /// The IP address to answer ARP or NDP requests for.
     pub addr: Addr,
-    /// Index of the interface.
+    /// Index of the interface on which requests are answered.
     pub ifindex: u32,
 }
 
-/// Value of map `CLAIMS`, 16 bytes: what became of questions for the address.
+/// ARP and NDP counters of one address on one interface: the value of the `CLAIMS` map, 16 bytes.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ClaimCount {
-    /// Questions for the address.
+pub struct ArpNdpCounters {
+    /// Number of ARP requests or neighbour solicitations received for the address.
     pub requests: u64,
-    /// Answers to those.
+    /// Number of ARP replies or neighbour advertisements sent for the address.
     pub responses: u64,
 }

@@ -1,83 +1,102 @@
-//! Constants that the agent sets when it loads the program, by the names of the
-//! program's read-only globals. The verifier folds them, so a switch that is off
-//! costs nothing.
+//! Map capacities, defaults, and the names of the read-only globals that the agent sets when it
+//! loads the BPF programs. The verifier treats those globals as constants, so a disabled feature
+//! costs nothing at run time.
 
 use crate::flow_table;
 
-/// `u8`, 1 in the twin that `naru explain` runs: nothing is counted, advanced or recorded.
+/// Name of a `u8` global that is 1 in the dry-run copy of the program, which `naru explain` runs.
+/// That copy updates no counters, round-robin positions or flow entries.
 pub const DRY_RUN: &str = "DRY_RUN";
-/// `u8`, 1 where packets that need nothing else take the short way: not in that twin, nor where
+/// Name of the `u8` global that enables the fast path. It is 0 in the dry-run program and when
 /// every packet is logged.
-pub const FAST: &str = "FAST";
-/// `u8`, 1 where flows of this node's pods may go past its stack, see [`crate::offload`].
+pub const FAST_PATH: &str = "FAST";
+/// Name of the `u8` global that lets flows of local pods bypass the host's network stack, see
+/// [`crate::offload`].
 pub const OFFLOAD: &str = "OFFLOAD";
-/// `u8`, 1 where TCP flows are left to backends that are gone.
-pub const LEAVE_GONE: &str = "LEAVE_GONE";
-/// `u32`, entries of map `FLOWS`.
+/// Name of the `u8` global that is 1 if TCP flows keep being forwarded to a removed backend instead
+/// of being reset.
+pub const FORWARD_TO_REMOVED_BACKENDS: &str = "LEAVE_GONE";
+/// Name of the `u32` global that holds the number of buckets in the `FLOWS` table.
 pub const BUCKETS: &str = "BUCKETS";
-/// `u64`, the seed of the flow hash.
+/// Name of the `u64` global that holds the seed of the flow hash.
 pub const SEED: &str = "SEED";
-/// `u64`, the cookie of the node's network namespace: of all sockets only those there reach node ports
-/// by the loopback.
-pub const NODE: &str = "NODE";
-/// `u8`: 1 where the processor may reorder reads from memory, as arm64 does and x86 does not.
-pub const WEAK_ORDER: &str = "WEAK_ORDER";
+/// Name of the `u64` global that holds the cookie of the node's network namespace. Only sockets in
+/// that namespace can reach node ports through a loopback address.
+pub const NODE_NETNS_COOKIE: &str = "NODE";
+/// Name of the `u8` global that is 1 if the CPU may reorder memory reads, as arm64 does and x86
+/// does not.
+pub const WEAK_MEMORY_ORDER: &str = "WEAK_ORDER";
 
-/// The default seed: every node computes the same tables and hashes without being told.
+/// The default hash seed. It is fixed, so that all nodes compute the same hashes and Maglev tables
+/// without configuration.
 pub const DEFAULT_SEED: u64 = 0x6e61_7275_0000_0001;
-/// Default SNAT ports: all but the privileged ones, as with netfilter's masquerading. See
-/// [`crate::host_flow`] for how they are shared with the stack.
+/// The default SNAT port range: all unprivileged ports, as with netfilter's masquerading. See
+/// [`crate::host_flow`] for how they are shared with the host's own connections.
 pub const DEFAULT_SNAT_PORTS: core::ops::RangeInclusive<u16> = 1_024..=65_535;
 
-/// Refusals (RST, ICMP unreachable) that a CPU sends per second at most.
+/// Rate limit for the TCP RSTs and ICMP unreachable errors that reject packets, per CPU and second.
 pub const REFUSALS_PER_SECOND: u32 = 10_000;
 
-/// Entries of map `ADDRESSES`.
+/// Capacity of the `ADDRESSES` map, which holds VIPs, SNAT addresses and the addresses of local
+/// backends.
 pub const MAX_ADDRESSES: usize = 1 << 17;
-/// Entries of map `FRONTENDS`.
+/// Maximum number of frontends (address, port and protocol): the capacity of the `FRONTENDS` map.
 pub const MAX_FRONTENDS: usize = 1 << 16;
-/// Entries of map `SERVICE_STATS`.
+/// Maximum number of services: the capacity of the `SERVICE_STATS` map.
 pub const MAX_SERVICES: usize = 1 << 16;
-/// Entries of map `SERVICES`: three tables for every service, see
-/// [`crate::service::handover_table`] and [`crate::service::former_table`].
+/// Capacity of the `SERVICES` map. Each service has three slot tables: its main table, one at
+/// [`crate::service::dsr_table_index`] and one at [`crate::service::previous_table_index`].
 pub const MAX_TABLES: usize = 3 * MAX_SERVICES;
-/// Entries of map `TURNS`: the tables that flows begin in.
-pub const MAX_TURNS: usize = 2 * MAX_SERVICES;
-/// Entries of map `SLOTS`.
+/// Number of round-robin counters in the `TURNS` map: one for each service's main slot table and
+/// one for its DSR table.
+pub const MAX_ROUND_ROBIN_COUNTERS: usize = 2 * MAX_SERVICES;
+/// Total number of slots in the backend lookup tables of all services: the capacity of the `SLOTS`
+/// map.
 pub const MAX_SLOTS: usize = 1 << 21;
-/// Entries of maps `BACKENDS` and `BACKEND_STATS`.
+/// Maximum number of backends: the capacity of the `BACKENDS` and `BACKEND_STATS` maps.
 pub const MAX_BACKENDS: usize = 1 << 17;
-/// Entries of map `PRIMARIES`: local backends, in service or left to their connections.
-pub const MAX_PRIMARIES: usize = 1 << 16;
-/// Entries of map `DIRECT`: connections to local backends that came by no frontend.
-pub const MAX_DIRECT: usize = 1 << 16;
-/// Entries of maps `HOST_FLOWS` and `HOST_PORTS`: the smallest conntrack table that kube-proxy sets.
+/// Capacity of the stateless reverse NAT map `PRIMARIES`. It has one entry per local backend,
+/// including removed backends that still have connections.
+pub const MAX_REV_NAT_ENTRIES: usize = 1 << 16;
+/// Maximum number of tracked connections that go to a local backend's own IP address instead of a
+/// VIP: the capacity of the `DIRECT` map.
+pub const MAX_POD_IP_CONNECTIONS: usize = 1 << 16;
+/// Capacity of the `HOST_FLOWS` and `HOST_PORTS` maps, which track the host's own connections. It
+/// equals the smallest conntrack table size that kube-proxy configures.
 pub const MAX_HOST_FLOWS: usize = 1 << 17;
-/// Entries of map `VISITORS`: clients that have come by a frontend to a local backend.
-pub const MAX_VISITORS: usize = 1 << 16;
-/// Entries of map `DEVICES`.
+/// Capacity of the `VISITORS` map, a lossy set of the client IPs that have reached a local backend
+/// through a VIP.
+pub const MAX_VIP_CLIENTS: usize = 1 << 16;
+/// Maximum number of interfaces that Naru can attach to: the capacity of the `DEVICES` map.
 pub const MAX_DEVICES: usize = 256;
-/// Flows that are recorded at a time, unless the agent is told otherwise.
+/// Default capacity of the flow table, in flows.
 pub const DEFAULT_MAX_FLOWS: usize = 1 << 18;
-/// Entries of map `FLOWS` then.
-pub const DEFAULT_BUCKETS: usize = flow_table::buckets(DEFAULT_MAX_FLOWS as u32) as usize;
-/// Entries of map `ENDS` then.
-pub const DEFAULT_CELLS: usize = DEFAULT_BUCKETS * flow_table::WAYS as usize;
-/// Fragmented packets whose ports are remembered at a time.
+/// Number of buckets in the `FLOWS` table at the default flow capacity.
+pub const DEFAULT_BUCKETS: usize = flow_table::flow_bucket_count(DEFAULT_MAX_FLOWS as u32) as usize;
+/// Number of flow entries in all buckets at the default flow capacity. This is the default size of
+/// the `ENDS` map.
+pub const DEFAULT_FLOW_ENTRIES: usize = DEFAULT_BUCKETS * flow_table::WAYS as usize;
+/// Maximum number of fragmented packets whose ports are remembered for their later fragments.
 pub const MAX_FRAGMENTED: usize = 1 << 14;
-/// Entries of map `SOURCES`: networks that may use a service, of all services.
-pub const MAX_SOURCES: usize = 1 << 16;
-/// Clients of services with session affinity that are remembered at a time.
-pub const MAX_AFFINE_CLIENTS: usize = 1 << 16;
-/// Bytes of map `ADMISSIONS`: flows that wait for the agent, at 48 bytes each.
-pub const ADMISSIONS_BYTES: usize = 1 << 16;
-/// Entries of map `INTERNAL`: all frontends of packets, and cluster IPs beside them.
-pub const MAX_INTERNAL: usize = 1 << 17;
-/// Sockets of this node that are remembered at a time.
+/// Maximum number of `loadBalancerSourceRanges` prefixes across all services: the capacity of the
+/// `SOURCES` map.
+pub const MAX_SOURCE_RANGES: usize = 1 << 16;
+/// Maximum number of clients whose backend is remembered for session affinity.
+pub const MAX_AFFINITY_CLIENTS: usize = 1 << 16;
+/// Size in bytes of the ring buffer `BYPASS_REQUESTS`, through which the program asks the agent to let a
+/// flow bypass the host's stack. Each request takes 48 bytes.
+pub const OFFLOAD_REQUEST_RING_BYTES: usize = 1 << 16;
+/// Capacity of the `INTERNAL` map, which holds the frontends that are translated at the socket
+/// level: all external frontends plus the cluster IPs.
+pub const MAX_SOCKET_FRONTENDS: usize = 1 << 17;
+/// Maximum number of local sockets whose original destination is remembered for socket-level
+/// translation.
 pub const MAX_SOCKETS: usize = 1 << 16;
-/// Entries of map `FORMERS`: VIPs that have moved to this node.
-pub const MAX_FORMERS: usize = MAX_ADDRESSES;
-/// Entries of map `PEERS`: addresses of other nodes.
+/// Capacity of the `FORMERS` map, which holds the previous owner node of each VIP that has moved to
+/// this node.
+pub const MAX_PREVIOUS_OWNERS: usize = MAX_ADDRESSES;
+/// Capacity of the `PEERS` map, which holds the addresses of other nodes that may send GUE packets.
 pub const MAX_PEERS: usize = 1 << 14;
-/// Entries of map `CLAIMS`: addresses times the interfaces that they are claimed on.
+/// Capacity of the `CLAIMS` map: the number of (address, interface) pairs for which ARP or NDP can
+/// be answered.
 pub const MAX_CLAIMS: usize = 1 << 17;

@@ -1,119 +1,126 @@
-//! The interfaces that Naru is attached to.
+//! Map values for the interfaces that Naru is attached to, and the source MAC markers that identify
+//! frames forwarded between nodes.
 
 use crate::{Addr, Family};
 
-/// Value of map `DEVICES` (key: interface index as `u32`), 52 bytes: an interface that Naru
-/// is attached to.
+/// An interface that Naru is attached to: the value of the `DEVICES` map (key: ifindex as `u32`),
+/// 52 bytes.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Device {
-    /// Source of IPv4 `nat` flows that leave here.
+    /// SNAT address and port range for IPv4 `nat` flows that leave through this interface.
     pub snat_v4: SnatSource,
-    /// Source of IPv6 `nat` flows that leave here.
+    /// SNAT address and port range for IPv6 `nat` flows that leave through this interface.
     pub snat_v6: SnatSource,
-    /// 1 where XDP may redirect to the device (it runs a native XDP program of ours), else 0.
+    /// 1 if the interface runs Naru's XDP program in native mode and can therefore be the target of
+    /// an XDP redirect; otherwise 0.
     pub xdp_redirect: u32,
-    /// Its hardware address. XDP takes only frames sent to it: a switch that floods
-    /// shows every node the others' frames too.
+    /// The interface's MAC address. XDP handles only frames addressed to it, because a flooding
+    /// switch also delivers frames meant for other nodes.
     pub mac: [u8; 6],
-    /// 1 for a tunnel that puts packets into others, which the kernel cuts where they are
-    /// larger than the MTU, else 0.
-    pub tunnel: u8,
+    /// 1 if the interface is an encapsulating tunnel, whose outer packets the kernel fragments when
+    /// they exceed the MTU; otherwise 0.
+    pub is_tunnel: u8,
     pad: u8,
 }
 
-/// Entry of map `NEAR` (index: the interface's modulo [`Self::LEN`]), one word: what most frames
-/// ask of an interface that Naru is attached to.
+/// The interface data that the fast path needs, packed into one word: an entry of the direct-mapped
+/// device cache `NEAR`, indexed by ifindex modulo [`Self::LEN`].
 ///
-/// Bits 0–47 are its hardware address, the first byte lowest; bit 48 is set where its driver has
-/// XDP; 49–63 are its index without the lowest eight bits. Of two interfaces at one key one has
-/// none.
+/// Bits 0–47 hold the MAC address, first byte lowest. Bit 48 is set if the interface runs native
+/// XDP. Bits 49–63 hold the ifindex without its lowest eight bits. If two interfaces map to the
+/// same index, only one is cached.
 #[repr(transparent)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Near(pub u64);
+pub struct CachedDevice(pub u64);
 
-impl Near {
-    /// Entries of the map.
+impl CachedDevice {
+    /// Number of entries in the device cache.
     pub const LEN: usize = 256;
-    const NATIVE: u64 = 1 << 48;
+    const NATIVE_XDP: u64 = 1 << 48;
 
-    /// The interface with this index, if its driver has XDP; none where the word has no room.
+    /// Creates the cache entry for an interface. The entry is empty if the interface has no native
+    /// XDP or its ifindex does not fit into 23 bits.
     pub const fn new(ifindex: u32, device: &Device) -> Self {
         if device.xdp_redirect == 0 || ifindex >> 23 != 0 {
             return Self(0);
         }
-        Self(word(device.mac) | Self::NATIVE | (ifindex as u64 >> 8) << 49)
+        Self(pack_mac(device.mac) | Self::NATIVE_XDP | (ifindex as u64 >> 8) << 49)
     }
 
-    /// Whether a frame to the hardware address `mac` that came by `ifindex` may be changed
-    /// where it is.
+    /// Returns whether this entry describes interface `ifindex` with native XDP and the MAC address
+    /// `mac`. If so, the fast path may rewrite a frame to `mac` in place.
     #[inline(always)]
-    pub const fn takes(self, ifindex: u32, mac: u64) -> bool {
-        self.0 == mac | Self::NATIVE | (ifindex as u64 >> 8) << 49
+    pub const fn is_native_xdp_with_mac(self, ifindex: u32, mac: u64) -> bool {
+        self.0 == mac | Self::NATIVE_XDP | (ifindex as u64 >> 8) << 49
     }
 }
 
-/// A hardware address in one word, the first byte lowest.
+/// Packs a MAC address into a `u64`, with the first byte in the lowest bits.
 #[inline(always)]
-pub const fn word([a, b, c, d, e, f]: [u8; 6]) -> u64 {
+pub const fn pack_mac([a, b, c, d, e, f]: [u8; 6]) -> u64 {
     u64::from_le_bytes([a, b, c, d, e, f, 0, 0])
 }
 
-/// Whether a frame with this source hardware address, as a [`word`], was handed over by a peer.
+/// Returns whether a source MAC address, packed by [`pack_mac`], marks its frame as forwarded by
+/// another node with DSR.
 #[inline(always)]
-pub const fn is_handed(mac: u64) -> bool {
-    mac & MARK == word([HANDOVER[0], HANDOVER[1], HANDOVER[2], 0, 0, 0])
+pub const fn packed_mac_has_dsr_marker(mac: u64) -> bool {
+    mac & MARKER_MASK == pack_mac([DSR_MARKER[0], DSR_MARKER[1], DSR_MARKER[2], 0, 0, 0])
 }
 
-/// The address of which frames come that an interface with hardware address `mac` hands over,
-/// both as a [`word`]; see [`Device::handover_mac`].
+/// Returns the source MAC for frames forwarded by DSR: `mac` with its first three bytes replaced by
+/// the DSR marker. Both addresses are packed by [`pack_mac`]. See [`Device::dsr_source_mac`].
 #[inline(always)]
-pub const fn handing(mac: u64) -> u64 {
-    mac & !MARK | word([HANDOVER[0], HANDOVER[1], HANDOVER[2], 0, 0, 0])
+pub const fn packed_dsr_source_mac(mac: u64) -> u64 {
+    mac & !MARKER_MASK | pack_mac([DSR_MARKER[0], DSR_MARKER[1], DSR_MARKER[2], 0, 0, 0])
 }
 
-/// The bytes of a hardware address that say what a frame is.
-const MARK: u64 = 0xff_ffff;
+/// Mask of the first three bytes of a packed MAC address, which hold the forwarding marker.
+const MARKER_MASK: u64 = 0xff_ffff;
 
-/// Where the `nat` flows that leave by a device come from, as the backends see them.
+/// The source address and port range that SNAT uses for flows that leave through an interface.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SnatSource {
-    /// The address; unspecified where there is none.
+    /// The SNAT address. Unspecified if the interface has none in this address family.
     pub addr: Addr,
-    /// The first of its ports that flows may take, in host byte order.
+    /// The first port of the SNAT port range, in host byte order.
     pub first_port: u16,
-    /// How many they are.
-    pub ports: u16,
+    /// Number of ports in the SNAT port range.
+    pub port_count: u16,
 }
 
 impl SnatSource {
-    /// No source.
+    /// The value for an interface without a SNAT address.
     pub const NONE: Self = Self {
         addr: Addr::UNSPECIFIED,
         first_port: 0,
-        ports: 0,
+        port_count: 0,
     };
 
-    /// What flows of the client `addr` come from to a backend on this node that would take them for
-    /// others of the client's.
+    /// Returns a SNAT source that keeps the client's address `addr` and changes only the port. It
+    /// is used when a local backend could otherwise confuse the flow with another flow of the same
+    /// client.
     #[inline(always)]
-    pub const fn of_client(addr: Addr) -> Self {
+    pub const fn keeping_client_addr(addr: Addr) -> Self {
         Self {
             addr,
             first_port: 1024,
-            ports: LOW_PORTS - 1024,
+            port_count: MIN_STATELESS_PORT - 1024,
         }
     }
 }
 
-/// Clients hardly use ports below this one: Linux takes those above. To backends on this node no flow from such a port goes
-/// without a record, so that one is known to be free where a flow is to come from another port than
-/// its client's.
-pub const LOW_PORTS: u16 = 1 << 15;
+/// The lowest client port whose flows to a local backend may go without a flow entry. Linux's
+/// ephemeral ports start here, so few clients use lower ports.
+///
+/// Flows from lower ports always have an entry. The flow table therefore shows which of those ports
+/// are free when a client's source port must be remapped.
+pub const MIN_STATELESS_PORT: u16 = 1 << 15;
 
 impl Device {
-    /// A device with its padding zeroed.
+    /// Creates a non-tunnel device with zeroed padding.
     pub const fn new(
         snat_v4: SnatSource,
         snat_v6: SnatSource,
@@ -125,21 +132,21 @@ impl Device {
             snat_v6,
             xdp_redirect: xdp_redirect as u32,
             mac,
-            tunnel: 0,
+            is_tunnel: 0,
             pad: 0,
         }
     }
 
-    /// The same device, said to be a tunnel or not to be one.
+    /// Returns a copy with the tunnel flag set to `is_tunnel`.
     #[must_use]
-    pub const fn tunnel(self, tunnel: bool) -> Self {
+    pub const fn with_tunnel_flag(self, is_tunnel: bool) -> Self {
         Self {
-            tunnel: tunnel as u8,
+            is_tunnel: is_tunnel as u8,
             ..self
         }
     }
 
-    /// The SNAT source of flows to `dst`.
+    /// Returns the SNAT address and port range for the address family of `dst`.
     #[inline(always)]
     pub const fn snat_source(&self, dst: &Addr) -> &SnatSource {
         match dst.family() {
@@ -148,69 +155,73 @@ impl Device {
         }
     }
 
-    /// The source hardware address of frames that this device hands over to a peer.
+    /// Returns the source MAC address for frames that this interface forwards to another node by
+    /// DSR.
     ///
-    /// It differs from node to node, since switches learn where it is.
+    /// The address must differ between nodes, because switches learn its port.
     #[inline(always)]
-    pub const fn handover_mac(&self) -> [u8; 6] {
-        sent_on(self.mac, 0)
+    pub const fn dsr_source_mac(&self) -> [u8; 6] {
+        forwarding_source_mac(self.mac, 0)
     }
 
-    /// The source hardware address of frames that go back by this device to the node that
-    /// had the VIP before, and that have gone back `times` before: 0 or 1.
+    /// Returns the source MAC address for frames that this interface forwards to the VIP's previous
+    /// owner. `prior_hops` is how many times the frame has already been forwarded like this: 0 or
+    /// 1.
     #[inline(always)]
-    pub const fn return_mac(&self, times: u32) -> [u8; 6] {
-        sent_on(self.mac, times + 1)
+    pub const fn source_mac_to_previous_owner(&self, prior_hops: u32) -> [u8; 6] {
+        forwarding_source_mac(self.mac, prior_hops + 1)
     }
 }
 
 #[inline(always)]
-const fn marked([_, _, _, d, e, f]: [u8; 6], [a, b, c]: [u8; 3]) -> [u8; 6] {
+const fn mac_with_marker([_, _, _, d, e, f]: [u8; 6], [a, b, c]: [u8; 3]) -> [u8; 6] {
     [a, b, c, d, e, f]
 }
 
-/// The source hardware address of a frame from `mac` that counts as handed over by a peer or, where it
-/// has gone back so many times, as returned.
+/// Returns `mac` with the marker for a frame forwarded between nodes. If `previous_owner_hops` is 0
+/// the frame is marked as DSR; otherwise as forwarded that many times to a previous owner of the
+/// VIP.
 #[inline(always)]
-pub const fn sent_on(mac: [u8; 6], returns: u32) -> [u8; 6] {
-    let mark = match returns {
-        0 => HANDOVER,
-        1 => RETURN,
-        _ => LAST_RETURN,
+pub const fn forwarding_source_mac(mac: [u8; 6], previous_owner_hops: u32) -> [u8; 6] {
+    let marker = match previous_owner_hops {
+        0 => DSR_MARKER,
+        1 => PREVIOUS_OWNER_MARKER,
+        _ => PREVIOUS_OWNER_LAST_HOP_MARKER,
     };
-    marked(mac, mark)
+    mac_with_marker(mac, marker)
 }
 
-/// How the source hardware address of a frame begins that a peer handed over: locally
-/// administered (IEEE 802), and the letters `nar`.
+/// The first three bytes of the source MAC of a frame forwarded by DSR: the letters `nar`, which
+/// form a locally administered prefix (IEEE 802).
 ///
-/// It is the same for all, so that a node never sends on what any peer handed to it,
-/// whatever it knows of that peer.
-const HANDOVER: [u8; 3] = *b"nar";
-/// The same of a frame for the node that had the VIP before: the letters `nas`. That one may
-/// return it once more, to whoever had it still earlier, as [`LAST_RETURN`].
-const RETURN: [u8; 3] = *b"nas";
-/// The same of a frame that no node may return any more, so that none goes in circles: the
-/// letters `nat`.
-const LAST_RETURN: [u8; 3] = *b"nat";
+/// All nodes use the same marker, so a node never forwards such a frame again, even if it does not
+/// know the sender.
+const DSR_MARKER: [u8; 3] = *b"nar";
+/// Source MAC prefix (`nas`) of a frame forwarded to the VIP's previous owner. The receiver may
+/// forward the frame once more, to the owner before it, with [`PREVIOUS_OWNER_LAST_HOP_MARKER`].
+const PREVIOUS_OWNER_MARKER: [u8; 3] = *b"nas";
+/// Source MAC prefix (`nat`) of a frame forwarded to a previous owner of the VIP for the second
+/// time. It must not be forwarded again, which prevents loops.
+const PREVIOUS_OWNER_LAST_HOP_MARKER: [u8; 3] = *b"nat";
 
-/// How the source hardware address of a frame begins of whose packet the first half has left: the letters
-/// `nau`. It comes in anew on the same node, for the second one.
-pub const HALF: [u8; 3] = *b"nau";
+/// Source MAC prefix (`nau`) of a frame whose first IPv4 fragment has already been sent. The frame
+/// is reinjected on the same node to produce the second fragment.
+pub const SECOND_FRAGMENT_MARKER: [u8; 3] = *b"nau";
 
-/// Whether a frame with this source hardware address was handed over by a peer.
+/// Returns whether the source MAC address `mac` marks its frame as forwarded by another node with
+/// DSR.
 #[inline(always)]
-pub const fn is_handover(mac: [u8; 6]) -> bool {
-    is_marked(mac, HANDOVER)
+pub const fn has_dsr_marker(mac: [u8; 6]) -> bool {
+    has_marker(mac, DSR_MARKER)
 }
 
-/// How often a frame with this source hardware address has gone back from a node to the one
-/// that had the VIP before: 0, 1 or 2.
+/// Returns how many times a frame with the source MAC address `mac` has been forwarded to a
+/// previous owner of the VIP: 0, 1 or 2.
 #[inline(always)]
-pub const fn returns(mac: [u8; 6]) -> u32 {
-    if is_marked(mac, RETURN) {
+pub const fn previous_owner_hops(mac: [u8; 6]) -> u32 {
+    if has_marker(mac, PREVIOUS_OWNER_MARKER) {
         1
-    } else if is_marked(mac, LAST_RETURN) {
+    } else if has_marker(mac, PREVIOUS_OWNER_LAST_HOP_MARKER) {
         2
     } else {
         0
@@ -218,10 +229,16 @@ pub const fn returns(mac: [u8; 6]) -> u32 {
 }
 
 #[inline(always)]
-const fn is_marked(mac: [u8; 6], mark: [u8; 3]) -> bool {
-    mac[0] == mark[0] && mac[1] == mark[1] && mac[2] == mark[2]
+const fn has_marker(mac: [u8; 6], marker: [u8; 3]) -> bool {
+    mac[0] == marker[0] && mac[1] == marker[1] && mac[2] == marker[2]
 }
 
-const _: () = assert!(HANDOVER[0] & 3 == 2, "unicast, locally administered");
-const _: () = assert!(RETURN[0] & 3 == 2, "unicast, locally administered");
-const _: () = assert!(LAST_RETURN[0] & 3 == 2, "unicast, locally administered");
+const _: () = assert!(DSR_MARKER[0] & 3 == 2, "unicast, locally administered");
+const _: () = assert!(
+    PREVIOUS_OWNER_MARKER[0] & 3 == 2,
+    "unicast, locally administered"
+);
+const _: () = assert!(
+    PREVIOUS_OWNER_LAST_HOP_MARKER[0] & 3 == 2,
+    "unicast, locally administered"
+);

@@ -1,26 +1,26 @@
-//! Which addresses a hook need not look up: a Bloom filter with one hash, small enough for the
-//! innermost cache.
+//! The address filter: a Bloom filter with one hash function that lets each hook skip map lookups
+//! for unrelated addresses. It is small enough for the L1 cache.
 
 use crate::{Addr, Hook, hash::addr_hash};
 
-/// Words that a hook has in map `FILTER`.
-const WORDS: u32 = 1 << 10;
-/// Entries of map `FILTER`, which is one value (index: word; entry: 64 bits, one for each hash of
-/// an address).
+/// Size of each hook's part of the address filter, in 64-bit words.
+const WORDS_PER_HOOK: u32 = 1 << 10;
+/// Size of the address filter, the single value of the `FILTER` map, in 64-bit words. An address
+/// hashes to one bit per hook. If the bit is clear, the packet is certainly not for Naru.
 ///
-/// At XDP the bits are of all that map `ADDRESSES` holds, for destinations; at TC ingress of
-/// those but the ones that local backends alone have, since XDP has dealt with packets to them;
-/// at TC egress of what map `PRIMARIES` holds, for sources. A bit that is not set says for sure
-/// that the packet is none of the program's.
-pub const LEN: usize = Hook::ALL.len() * WORDS as usize;
+/// - XDP tests the destination against all addresses in the `ADDRESSES` map.
+/// - TC ingress tests the same addresses, except those used only by local backends, which XDP has
+///   already handled.
+/// - TC egress tests the source against the local backends in the `PRIMARIES` map.
+pub const LEN: usize = Hook::ALL.len() * WORDS_PER_HOOK as usize;
 
-/// Where the bit of an address stands at a hook: index of the word, and the word with that bit
-/// alone.
+/// Returns the position of an address's bit in the filter of `hook`, as the index of a word and a
+/// mask with that one bit set.
 #[inline(always)]
-pub const fn place(hook: Hook, addr: &Addr) -> (u32, u64) {
+pub const fn bit_position(hook: Hook, addr: &Addr) -> (u32, u64) {
     let hash = addr_hash(addr);
     (
-        hook as u32 * WORDS + (hash >> 54) as u32,
+        hook as u32 * WORDS_PER_HOOK + (hash >> 54) as u32,
         1 << (hash >> 48 & 63),
     )
 }
@@ -32,16 +32,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn neighbouring_addresses_have_bits_of_their_own() {
+    fn consecutive_addresses_rarely_share_a_filter_bit() {
         let v4 = (0..=255).map(|n| IpAddr::from([192, 168, 56, n]));
         let v6 = (0..=255).map(|n| IpAddr::from([0xfd00, 0, 0, 0, 0, 0, 0, n]));
-        let places: BTreeSet<_> = v4
+        let positions: BTreeSet<_> = v4
             .chain(v6)
-            .map(|ip| place(Hook::TcIngress, &ip.into()))
+            .map(|ip| bit_position(Hook::TcIngress, &ip.into()))
             .collect();
-        assert!(places.len() > 500, "{}", places.len());
-        let words = WORDS..2 * WORDS;
-        assert!(places.iter().all(|(word, _)| words.contains(word)));
-        assert!(places.iter().all(|(_, bit)| bit.count_ones() == 1));
+        assert!(positions.len() > 500, "{}", positions.len());
+        let words = WORDS_PER_HOOK..2 * WORDS_PER_HOOK;
+        assert!(positions.iter().all(|(word, _)| words.contains(word)));
+        assert!(positions.iter().all(|(_, bit)| bit.count_ones() == 1));
     }
 }

@@ -1,6 +1,6 @@
-//! Flow records: what is remembered of a connection, for how long, and its TCP state.
+//! Flow entries for connection tracking: their contents, TCP state and timeouts.
 
-use crate::{Addr, BackendId, Port, bits::Bits, flow_table::Cell, hash};
+use crate::{Addr, BackendId, Port, bits::BitField, flow_table::RawEntry, hash};
 
 /// TCP header flags, byte 13 of the header (RFC 9293 section 3.1).
 pub mod tcp_flag {
@@ -13,151 +13,163 @@ pub mod tcp_flag {
     /// The acknowledgement field is meaningful.
     pub const ACK: u8 = 0x10;
 
-    /// Whether a packet with these may change what its flow is.
+    /// Returns whether SYN, FIN or RST is set, so that the packet may change the connection's
+    /// state.
     #[inline(always)]
-    pub const fn turns(flags: u8) -> bool {
+    pub const fn changes_tcp_state(flags: u8) -> bool {
         flags & (SYN | FIN | RST) != 0
     }
 }
 
-/// Whether a packet with these flags (0 for UDP) goes on with a connection, for all that it says.
+/// Returns whether a packet with these TCP flags (0 for UDP) can belong to an existing connection,
+/// which is true of everything but an initial SYN.
 #[inline(always)]
-const fn goes_on(tcp_flags: u8) -> bool {
+const fn continues_connection(tcp_flags: u8) -> bool {
     tcp_flags & (tcp_flag::SYN | tcp_flag::ACK) != tcp_flag::SYN
 }
 
-/// The clock of flow records: nanoseconds of CLOCK_MONOTONIC divided by 2³⁰, so a tick
-/// is 1.07 s. A shift where seconds would cost a division for every packet.
+/// Converts `CLOCK_MONOTONIC` nanoseconds to ticks, the time unit of flow entries. A tick is 2³⁰
+/// ns, about 1.07 s, so the conversion is a shift instead of a division for every packet.
 #[inline(always)]
-pub const fn tick(monotonic_ns: u64) -> u32 {
+pub const fn ns_to_ticks(monotonic_ns: u64) -> u32 {
     (monotonic_ns >> 30) as u32
 }
 
-/// Whether the last [`tick`] in which something counts was before `now`.
+/// Returns whether `now` is later than `expires`, the last valid tick of an entry (see
+/// [`ns_to_ticks`]).
 #[inline(always)]
-pub const fn is_past(expires: u32, now: u32) -> bool {
-    // Half the range on either side, so that the clock may wrap.
+pub const fn has_expired(expires: u32, now: u32) -> bool {
+    // The signed comparison stays correct when the clock wraps around.
     now.wrapping_sub(expires).cast_signed() > 0
 }
 
-/// For how many ticks after `now` a flow counts yet that counts until `expires`, of which bits 0–23
-/// say that; more than [`LONGEST`] where it does not count any more.
+/// Returns the number of ticks from `now` until `expires`, using the low 24 bits of both. A result
+/// above [`MAX_TIMEOUT_TICKS`] means that the entry has expired.
 #[inline(always)]
 pub const fn ticks_left(expires: u32, now: u32) -> u32 {
-    expires.wrapping_sub(now) & TICK
+    expires.wrapping_sub(now) & TICK_MASK
 }
 
-/// More than any timeout is. What is over is so for 206 days, before ticks come round.
-pub const LONGEST: u32 = (1 << LONGEST_BITS) - 1;
-/// The bits of that.
-pub const LONGEST_BITS: u32 = 17;
-/// Bits of a tick in a cell.
-const SHORT: u32 = 24;
-/// Which ones.
-pub const TICK: u32 = u32::MAX >> (32 - SHORT);
+/// Upper bound of all flow timeouts, in ticks. An entry with more time left has in fact expired. It
+/// stays recognizable as expired for 206 days, until the 24-bit tick wraps around.
+pub const MAX_TIMEOUT_TICKS: u32 = (1 << MAX_TIMEOUT_BITS) - 1;
+/// Number of bits in `MAX_TIMEOUT_TICKS`, the upper bound of all flow timeouts.
+pub const MAX_TIMEOUT_BITS: u32 = 17;
+/// Number of low bits of a tick that a flow entry stores.
+const STORED_TICK_BITS: u32 = 24;
+/// Mask of the low 24 bits of a tick, which are the bits that a flow entry stores.
+pub const TICK_MASK: u32 = u32::MAX >> (32 - STORED_TICK_BITS);
 
-/// For how many ticks a connection may be silent of which one side has sent all: the other one may
-/// still have much to say.
-pub(crate) const HALF_CLOSED: u32 = 3_600;
+/// Idle timeout in ticks of a half-closed TCP connection. It is long because the other side may
+/// still have much data to send.
+pub(crate) const HALF_CLOSED_TIMEOUT: u32 = 3_600;
 
-/// For so many ticks a flow is silent before others may have its port, unless both sides know of it:
-/// by then whoever is there has gone on.
-const QUIET: u64 = 2;
+/// Number of ticks for which an unassured flow must be idle before it may be evicted to free its
+/// SNAT port. A real client would have completed its handshake by then.
+const EVICTION_IDLE_TICKS: u64 = 2;
 
-/// The most ticks that a flow of which both sides do not know (`nf_conntrack`'s ASSURED: here
-/// [`FlowState::REPLIED`] and [`FlowState::CONFIRMED`]) has left of its [`FlowState::timeout`] once
-/// it has been silent for [`QUIET`]. Whether it is TCP and replied are 1 or 0, so that there is no
+/// Returns how many ticks of its [`FlowState::timeout`] an unassured flow has left after being idle
+/// for [`EVICTION_IDLE_TICKS`]. A flow with that many or fewer left may be evicted.
+///
+/// A flow is assured, as in `nf_conntrack`, once it is both [`FlowState::REPLIED`] and
+/// [`FlowState::CONFIRMED`]. `tcp` and `replied` are 0 or 1, so that the computation needs no
 /// branch.
 #[inline(always)]
-pub const fn quiet(tcp: u64, replied: u64) -> u64 {
-    30 - QUIET + 30 * tcp + 90 * replied * (1 - tcp)
+pub const fn ticks_left_when_evictable(tcp: u64, replied: u64) -> u64 {
+    30 - EVICTION_IDLE_TICKS + 30 * tcp + 90 * replied * (1 - tcp)
 }
 
-/// Until which tick a backend's packets need not keep their flow fresh any more, bits 0–23 of it,
-/// after one in tick `now` that did and brought the flow to `state`: each would cost a look at the
-/// flow's cell. (Those that [`tcp_flag::turns`] are always looked at.)
+/// Returns the tick (low 24 bits) until which further replies may skip refreshing their flow, after
+/// a reply in tick `now` has refreshed it and moved it to `state`. Skipping saves an access to the
+/// flow entry. Replies for which [`tcp_flag::changes_tcp_state`] holds never skip.
 ///
-/// Of TCP the client says something, too. Of UDP a flow that backends alone keep alive is over up to
-/// that much sooner than its timeout after the last one.
+/// For TCP, the client's ACKs refresh the flow as well. A UDP flow that only the backend keeps
+/// alive may expire early by up to the skipped interval.
 #[inline(always)]
-pub const fn fresh_until(now: u32, state: FlowState, tcp: bool) -> u32 {
+pub const fn skip_refresh_until(now: u32, state: FlowState, tcp: bool) -> u32 {
     match (tcp, state.is_closing()) {
-        (_, true) => stale(now),
-        (true, false) => now.wrapping_add(FRESH) & TICK,
-        (false, false) => now.wrapping_add(16) & TICK,
+        (_, true) => expired_refresh_deadline(now),
+        (true, false) => now.wrapping_add(MAX_SKIP_REFRESH_TICKS) & TICK_MASK,
+        (false, false) => now.wrapping_add(16) & TICK_MASK,
     }
 }
 
-/// The same where the next one is looked at, also by a CPU whose clock is a tick behind.
+/// Returns a [`skip_refresh_until`] deadline that has already passed, so that the next reply
+/// refreshes its flow, even on a CPU whose clock is one tick behind.
 #[inline(always)]
-pub const fn stale(now: u32) -> u32 {
-    now.wrapping_sub(2) & TICK
+pub const fn expired_refresh_deadline(now: u32) -> u32 {
+    now.wrapping_sub(2) & TICK_MASK
 }
 
-/// Whether a backend's packet in tick `now` need not, by what [`fresh_until`] says.
+/// Returns whether a reply in tick `now` may skip refreshing its flow. `until` is the deadline from
+/// [`skip_refresh_until`].
 #[inline(always)]
-pub const fn is_fresh(until: u32, now: u32) -> bool {
-    ticks_left(until, now) <= FRESH
+pub const fn can_skip_refresh(until: u32, now: u32) -> bool {
+    ticks_left(until, now) <= MAX_SKIP_REFRESH_TICKS
 }
 
-/// Ticks for which one keeps its flow fresh at most.
-const FRESH: u32 = 64;
+/// The longest interval, in ticks, for which replies may skip refreshing their flow.
+const MAX_SKIP_REFRESH_TICKS: u32 = 64;
 
-/// What has been seen of a flow, a bit set; its name and timeout follow from it.
+/// The connection tracking state of a flow, as a set of flags. The flags determine the flow's
+/// timeout and its displayed state.
 #[repr(transparent)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FlowState(pub u8);
 
 impl FlowState {
-    /// Nothing yet.
+    /// The initial state, with no flags set.
     pub const NEW: Self = Self(0);
-    /// The backend answered (TCP: with SYN and ACK, or with anything later).
+    /// The backend has replied. For TCP, this is the SYN-ACK or any later packet.
     pub const REPLIED: Self = Self(1);
     /// The client sent FIN.
     pub const CLIENT_FIN: Self = Self(1 << 1);
     /// The backend sent FIN.
     pub const BACKEND_FIN: Self = Self(1 << 2);
-    /// The last packet of the client was an RST.
+    /// The client's most recent packet was an RST.
     pub const CLIENT_RST: Self = Self(1 << 3);
-    /// The last packet of the backend was an RST.
+    /// The backend's most recent packet was an RST.
     pub const BACKEND_RST: Self = Self(1 << 4);
-    /// It goes to its backend by `nat`, from the source in its cell, or else in its
-    /// [`crate::cell::Ends`].
+    /// The flow is source-NATed. The SNAT address is given by the flow entry's `snat_addr_index`
+    /// or, if that is 0, by the flow's [`crate::flow_table::FlowTuples`].
     pub const NAT: Self = Self(1 << 5);
-    /// The client sent more than what opens a connection, or than what was answered by datagrams:
-    /// it has seen the backend's answer.
+    /// The client has evidently received the backend's reply. For TCP, it has sent a packet other
+    /// than the initial SYN. For UDP, it has sent a datagram after a reply.
     pub const CONFIRMED: Self = Self(1 << 6);
 
-    /// The state after a packet with `tcp_flags` (0 for UDP) from the client.
+    /// Returns the state after a packet from the client with `tcp_flags` (0 for UDP).
     #[inline(always)]
     #[must_use]
-    pub const fn after_client(self, tcp_flags: u8) -> Self {
-        let state = self.after(tcp_flags, Self::CLIENT_FIN, Self::CLIENT_RST);
-        // A datagram does not tell whether it begins anything; that there was an answer does.
-        let confirms = goes_on(tcp_flags) & (tcp_flags != 0 || self.has(Self::REPLIED));
+    pub const fn after_client_packet(self, tcp_flags: u8) -> Self {
+        let state = self.apply_fin_and_rst(tcp_flags, Self::CLIENT_FIN, Self::CLIENT_RST);
+        // UDP has no handshake, so a datagram confirms the flow only if the backend has replied
+        // before.
+        let confirms =
+            continues_connection(tcp_flags) & (tcp_flags != 0 || self.contains(Self::REPLIED));
         Self(state.0 | (confirms as u8 * Self::CONFIRMED.0))
     }
 
-    /// The state after a packet with `tcp_flags` (0 for UDP) from the backend.
+    /// Returns the state after a packet from the backend with `tcp_flags` (0 for UDP).
     #[inline(always)]
     #[must_use]
-    pub const fn after_backend(self, tcp_flags: u8) -> Self {
-        let state = self.after(tcp_flags, Self::BACKEND_FIN, Self::BACKEND_RST);
+    pub const fn after_backend_packet(self, tcp_flags: u8) -> Self {
+        let state = self.apply_fin_and_rst(tcp_flags, Self::BACKEND_FIN, Self::BACKEND_RST);
         Self(state.0 | Self::REPLIED.0)
     }
 
-    /// The state after a packet with `tcp_flags` (0 for UDP) from the client of a flow whose
-    /// replies go another way: whatever does not open a connection shows that the backend
-    /// answers.
+    /// Returns the state after a client packet with `tcp_flags` (0 for UDP), for a flow whose
+    /// replies are not tracked, as with DSR. Any packet other than an initial SYN is taken as proof
+    /// that the backend has replied.
     #[inline(always)]
     #[must_use]
-    pub const fn after_client_alone(self, tcp_flags: u8) -> Self {
-        Self(self.0 | (goes_on(tcp_flags) as u8 * Self::REPLIED.0)).after_client(tcp_flags)
+    pub const fn after_client_packet_one_way(self, tcp_flags: u8) -> Self {
+        Self(self.0 | (continues_connection(tcp_flags) as u8 * Self::REPLIED.0))
+            .after_client_packet(tcp_flags)
     }
 
     #[inline(always)]
-    const fn after(self, tcp_flags: u8, fin: Self, rst: Self) -> Self {
-        // Whoever goes on sending was not reset: the RST was forged, or out of window.
+    const fn apply_fin_and_rst(self, tcp_flags: u8, fin: Self, rst: Self) -> Self {
+        // Clear this side's RST flag: if it keeps sending, the RST was forged or out of window.
         let mut bits = self.0 & !rst.0;
         if tcp_flags & tcp_flag::FIN != 0 {
             bits |= fin.0;
@@ -168,67 +180,68 @@ impl FlowState {
         Self(bits)
     }
 
-    /// Whether all of `other` is in it.
+    /// Returns whether all flags of `other` are set.
     #[inline(always)]
-    pub const fn has(self, other: Self) -> bool {
+    pub const fn contains(self, other: Self) -> bool {
         self.0 & other.0 == other.0
     }
 
-    /// Whether either side's last packet was an RST.
+    /// Returns whether the most recent packet from either side was an RST.
     #[inline(always)]
     pub const fn is_reset(self) -> bool {
         self.0 & (Self::CLIENT_RST.0 | Self::BACKEND_RST.0) != 0
     }
 
-    /// Whether the connection is over: reset, or FIN seen from both sides.
+    /// Returns whether the connection has been reset or both sides have sent FIN.
     #[inline(always)]
     pub const fn is_closed(self) -> bool {
-        self.is_reset() || self.has(Self(Self::CLIENT_FIN.0 | Self::BACKEND_FIN.0))
+        self.is_reset() || self.contains(Self(Self::CLIENT_FIN.0 | Self::BACKEND_FIN.0))
     }
 
-    /// Whether FIN was seen from at least one side, or the connection was reset.
+    /// Returns whether the connection has been reset or at least one side has sent FIN.
     #[inline(always)]
     pub const fn is_closing(self) -> bool {
         self.is_reset() || self.0 & (Self::CLIENT_FIN.0 | Self::BACKEND_FIN.0) != 0
     }
 
-    /// Whether its backend may have left it, so that by the same ports it answers another client's
-    /// connection, or opens one: who has not ended its side does not. By `nat` nobody but the flow
-    /// has these ports.
+    /// Returns whether the backend may already use the flow's tuple for a different connection.
+    /// That requires a reset or a FIN from the backend. It never happens with SNAT, where the tuple
+    /// is reserved for this flow.
     #[inline(always)]
-    pub const fn is_left(self) -> bool {
-        let ended = self.is_reset() | self.has(Self::BACKEND_FIN);
-        ended & !self.has(Self::NAT)
+    pub const fn backend_may_reuse_tuple(self) -> bool {
+        let ended = self.is_reset() | self.contains(Self::BACKEND_FIN);
+        ended & !self.contains(Self::NAT)
     }
 
-    /// How long a flow in this state may stay silent, in ticks (see [`tick`]).
+    /// Returns the idle timeout of a flow in this state, in ticks (see [`ns_to_ticks`]).
     ///
-    /// Established TCP, and that of which one side has sent all, as kube-proxy sets conntrack (24 h
-    /// and more, and an hour); the others as `nf_conntrack`'s defaults. That a backend answers a SYN
-    /// does not establish anything: it does so in a flood, too. A closed flow stays as long as its
-    /// sockets may be in TIME_WAIT, so that `nat` does not give its port to another flow meanwhile
-    /// while there are others.
+    /// Established and half-closed TCP flows use kube-proxy's conntrack settings (24 hours and one
+    /// hour). The other states use `nf_conntrack`'s defaults. A SYN-ACK alone does not establish a
+    /// flow, because backends also answer a SYN flood. A closed flow is kept while its sockets may
+    /// be in TIME_WAIT, so that SNAT does not reuse its port as long as other ports are free.
     #[inline(always)]
     pub const fn timeout(self, tcp: bool) -> u32 {
-        match (tcp, self.has(Self::REPLIED)) {
+        match (tcp, self.contains(Self::REPLIED)) {
             (true, _) if self.is_reset() => 10,
             (true, _) if self.is_closed() => 60,
-            (true, true) if self.is_closing() && self.has(Self::CONFIRMED) => HALF_CLOSED,
+            (true, true) if self.is_closing() && self.contains(Self::CONFIRMED) => {
+                HALF_CLOSED_TIMEOUT
+            }
             (true, _) if self.is_closing() => 120,
-            (true, true) if self.has(Self::CONFIRMED) => 86_400,
+            (true, true) if self.contains(Self::CONFIRMED) => 86_400,
             (true, _) => 60,
             (false, true) => 120,
             (false, false) => 30,
         }
     }
 
-    /// The name that `naru flows` shows.
+    /// Returns the name of the state as `naru flows` shows it.
     pub const fn name(self, tcp: bool) -> &'static str {
-        match (tcp, self.has(Self::REPLIED)) {
+        match (tcp, self.contains(Self::REPLIED)) {
             (true, _) if self.is_reset() => "reset",
             (true, _) if self.is_closed() => "closed",
             (true, _) if self.is_closing() => "closing",
-            (true, true) if self.has(Self::CONFIRMED) => "established",
+            (true, true) if self.contains(Self::CONFIRMED) => "established",
             (true, true) => "syn-received",
             (true, false) => "syn-sent",
             (false, true) => "replied",
@@ -237,106 +250,114 @@ impl FlowState {
     }
 }
 
-/// What the cell of a flow in map `FLOWS` says of it.
+/// The decoded contents of a flow's entry in the `FLOWS` table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Flow {
     /// The backend that serves the flow.
     pub backend: BackendId,
-    /// The last [`tick`] in which the flow counts unless another packet comes: when it was
-    /// last refreshed, and the timeout of its state. Bits 0–23 of it.
+    /// The last tick (see [`ns_to_ticks`]) in which the flow is valid unless another packet
+    /// refreshes it: the time of the last refresh plus the timeout of its state. Only the low 24
+    /// bits are stored.
     pub expires: u32,
-    /// By `nat` the address that the backend sees, see [`source`]; 0 where only
-    /// [`crate::cell::Ends`] says.
-    pub source: u8,
-    /// By `nat` the port that it sees.
-    pub port: Port,
-    /// What has been seen of it.
+    /// For a SNAT flow, the index of its source address in the SNAT address cache, see
+    /// [`snat_addr_index`]. It is 0 if the address is stored only in the flow's
+    /// [`crate::flow_table::FlowTuples`].
+    pub snat_addr_index: u8,
+    /// For a SNAT flow, the translated source port that the backend sees.
+    pub snat_port: Port,
+    /// The flow's connection tracking state.
     pub state: FlowState,
 }
 
 impl Flow {
-    // Of the first word, below the mark.
-    const STATE: Bits = Bits::first(8);
-    const PORT: Bits = Self::STATE.next(16);
-    // Of the second one.
-    const BACKEND: Bits = Bits::first(32);
-    const SOURCE: Bits = Self::BACKEND.next(8);
-    const EXPIRES: Bits = Self::SOURCE.next(SHORT);
+    // Fields of word 0, below the fingerprint.
+    const STATE: BitField = BitField::lowest(8);
+    const SNAT_PORT: BitField = Self::STATE.next_field(16);
+    // Fields of word 1.
+    const BACKEND: BitField = BitField::lowest(32);
+    const SNAT_ADDR_INDEX: BitField = Self::BACKEND.next_field(8);
+    const EXPIRES: BitField = Self::SNAT_ADDR_INDEX.next_field(STORED_TICK_BITS);
 
-    /// A flow in `state` that was refreshed in tick `now`.
+    /// Creates a flow in `state` whose timeout starts at tick `now`.
     #[inline(always)]
     pub const fn new(backend: BackendId, now: u32, state: FlowState, tcp: bool) -> Self {
         Self {
             backend,
-            expires: now.wrapping_add(state.timeout(tcp)) & TICK,
-            source: 0,
-            port: Port::new(0),
+            expires: now.wrapping_add(state.timeout(tcp)) & TICK_MASK,
+            snat_addr_index: 0,
+            snat_port: Port::new(0),
             state,
         }
     }
 
-    /// What a cell says.
+    /// Decodes a flow from a packed table entry.
     #[inline(always)]
-    pub const fn read(cell: Cell) -> Self {
+    pub const fn from_entry(entry: RawEntry) -> Self {
         Self {
-            backend: BackendId(Self::BACKEND.get(cell.0[1]) as u32),
-            expires: Self::EXPIRES.get(cell.0[1]) as u32,
-            source: Self::SOURCE.get(cell.0[1]) as u8,
-            port: Port::from_word(Self::PORT.get(cell.0[0]) as u16),
-            state: FlowState(Self::STATE.get(cell.0[0]) as u8),
+            backend: BackendId(Self::BACKEND.get(entry.0[1]) as u32),
+            expires: Self::EXPIRES.get(entry.0[1]) as u32,
+            snat_addr_index: Self::SNAT_ADDR_INDEX.get(entry.0[1]) as u8,
+            snat_port: Port::from_network_order(Self::SNAT_PORT.get(entry.0[0]) as u16),
+            state: FlowState(Self::STATE.get(entry.0[0]) as u8),
         }
     }
 
-    /// The cell of a flow whose tuple has this mark.
+    /// Encodes the flow as a packed table entry with the given tuple fingerprint.
     #[inline(always)]
-    pub const fn cell(self, mark: u64) -> Cell {
-        let first = Self::STATE.put(mark & Cell::MARK, self.state.0 as u64);
-        let second = Self::SOURCE.put(self.backend.0 as u64, self.source as u64);
-        Cell([
-            Self::PORT.put(first, self.port.word() as u64),
-            Self::EXPIRES.put(second, self.expires as u64),
+    pub const fn to_entry(self, fingerprint: u64) -> RawEntry {
+        let word0 = Self::STATE.with_value(
+            fingerprint & RawEntry::FINGERPRINT_MASK,
+            self.state.0 as u64,
+        );
+        let word1 =
+            Self::SNAT_ADDR_INDEX.with_value(self.backend.0 as u64, self.snat_addr_index as u64);
+        RawEntry([
+            Self::SNAT_PORT.with_value(word0, self.snat_port.network_order() as u64),
+            Self::EXPIRES.with_value(word1, self.expires as u64),
         ])
     }
 
-    /// The flow after a packet in tick `now` that brings it to `state`.
+    /// Returns a copy in the new `state`, with its timeout restarted at tick `now`.
     #[inline(always)]
     #[must_use]
     pub const fn refreshed(self, now: u32, state: FlowState, tcp: bool) -> Self {
         Self {
-            source: self.source,
-            port: self.port,
+            snat_addr_index: self.snat_addr_index,
+            snat_port: self.snat_port,
             ..Self::new(self.backend, now, state, tcp)
         }
     }
 
-    /// Whether the flow has been silent in tick `now` for longer than its state allows.
+    /// Returns whether, at tick `now`, the flow has been idle for longer than the timeout of its
+    /// state.
     #[inline(always)]
     pub const fn is_expired(&self, now: u32) -> bool {
-        ticks_left(self.expires, now) > LONGEST
+        ticks_left(self.expires, now) > MAX_TIMEOUT_TICKS
     }
 
-    /// For how many ticks it has been silent in tick `now`.
-    pub const fn idle(&self, now: u32, tcp: bool) -> u32 {
+    /// Returns the number of ticks from the flow's last refresh until `now`.
+    pub const fn idle_ticks(&self, now: u32, tcp: bool) -> u32 {
         let refreshed = self.expires.wrapping_sub(self.state.timeout(tcp));
-        // A CPU may hold a slightly older clock than the one that refreshed it.
-        let idle = (now.wrapping_sub(refreshed) << (32 - SHORT)).cast_signed();
+        // The result can be negative, because this CPU's clock may lag behind that of the CPU that
+        // refreshed the flow.
+        let idle = (now.wrapping_sub(refreshed) << (32 - STORED_TICK_BITS)).cast_signed();
         if idle < 0 {
             0
         } else {
-            idle.cast_unsigned() >> (32 - SHORT)
+            idle.cast_unsigned() >> (32 - STORED_TICK_BITS)
         }
     }
 }
 
-/// Entries of map `NEAR_SOURCES`.
-pub const SOURCES: usize = 1 << 8;
+/// Number of entries in the SNAT address cache, the `NEAR_SOURCES` map.
+pub const SNAT_ADDR_CACHE_LEN: usize = 1 << 8;
 
-/// Where in map `NEAR_SOURCES` the address stands that `nat` flows come from: never at 0, which a
-/// cell says where its flow's does not stand there. Once an address stands somewhere it stays: flows
-/// go by it.
+/// Returns the index of a SNAT address in the SNAT address cache (map `NEAR_SOURCES`). The index is
+/// never 0, which a flow entry uses to mean "not cached". A cached address is never replaced,
+/// because flow entries refer to it by index.
 #[inline(always)]
-pub const fn source(addr: &Addr) -> u8 {
-    1 + hash::reduce(hash::addr_hash(addr), SOURCES as u32 - 1) as u8
+pub const fn snat_addr_index(addr: &Addr) -> u8 {
+    1 + hash::reduce_to_range(hash::addr_hash(addr), SNAT_ADDR_CACHE_LEN as u32 - 1) as u8
 }
 
 #[cfg(test)]
@@ -344,56 +365,78 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_connection_walks_through_its_states() {
-        let syn = FlowState::default().after_client(tcp_flag::SYN);
+    fn tcp_state_follows_handshake_close_and_reset() {
+        let syn = FlowState::default().after_client_packet(tcp_flag::SYN);
         assert_eq!(syn.name(true), "syn-sent");
-        let answered = syn.after_backend(tcp_flag::SYN | tcp_flag::ACK);
+        let answered = syn.after_backend_packet(tcp_flag::SYN | tcp_flag::ACK);
         assert_eq!(answered.name(true), "syn-received");
-        assert_eq!(answered.after_client(tcp_flag::SYN), answered, "once more");
-        let open = answered.after_client(tcp_flag::ACK);
+        assert_eq!(
+            answered.after_client_packet(tcp_flag::SYN),
+            answered,
+            "retransmitted SYN"
+        );
+        let open = answered.after_client_packet(tcp_flag::ACK);
         assert_eq!(open.name(true), "established");
-        let half = open.after_client(tcp_flag::FIN | tcp_flag::ACK);
-        assert_eq!(half.name(true), "closing");
-        assert_eq!(half.timeout(true), 3_600);
-        assert_eq!(syn.after_client(tcp_flag::FIN).timeout(true), 120);
-        assert!(!half.is_left() && half.after_backend(tcp_flag::FIN).is_left());
+        let half_closed = open.after_client_packet(tcp_flag::FIN | tcp_flag::ACK);
+        assert_eq!(half_closed.name(true), "closing");
+        assert_eq!(half_closed.timeout(true), 3_600);
+        assert_eq!(syn.after_client_packet(tcp_flag::FIN).timeout(true), 120);
+        assert!(
+            !half_closed.backend_may_reuse_tuple()
+                && half_closed
+                    .after_backend_packet(tcp_flag::FIN)
+                    .backend_may_reuse_tuple()
+        );
         assert!(
             !FlowState(open.0 | FlowState::NAT.0)
-                .after_backend(tcp_flag::RST)
-                .is_left()
+                .after_backend_packet(tcp_flag::RST)
+                .backend_may_reuse_tuple()
         );
-        let closed = half.after_backend(tcp_flag::FIN | tcp_flag::ACK);
+        let closed = half_closed.after_backend_packet(tcp_flag::FIN | tcp_flag::ACK);
         assert_eq!(closed.name(true), "closed");
-        let reset = open.after_backend(tcp_flag::RST);
+        let reset = open.after_backend_packet(tcp_flag::RST);
         assert_eq!(reset.name(true), "reset");
-        assert_eq!(reset.after_client(tcp_flag::ACK).name(true), "reset");
-        assert_eq!(reset.after_backend(tcp_flag::ACK), open, "it was forged");
+        assert_eq!(reset.after_client_packet(tcp_flag::ACK).name(true), "reset");
+        assert_eq!(
+            reset.after_backend_packet(tcp_flag::ACK),
+            open,
+            "the RST was forged"
+        );
     }
 
     #[test]
-    fn datagrams_are_known_to_both_sides_once_an_answer_was_answered() {
-        let known =
-            |state: FlowState| state.has(FlowState::REPLIED) && state.has(FlowState::CONFIRMED);
-        let asked = FlowState::default().after_client(0).after_client(0);
-        let answered = asked.after_backend(0);
-        assert!(!known(asked) && !known(answered));
-        assert!(known(answered.after_client(0)));
-        let alone = FlowState::default().after_client_alone(0);
-        assert!(known(alone), "nobody sees the answers");
-        let opens = FlowState::default().after_client_alone(tcp_flag::SYN);
-        assert!(!known(opens) && known(opens.after_client_alone(tcp_flag::ACK)));
+    fn udp_flow_is_assured_once_the_client_sends_again_after_a_reply() {
+        let is_assured = |state: FlowState| {
+            state.contains(FlowState::REPLIED) && state.contains(FlowState::CONFIRMED)
+        };
+        let unreplied = FlowState::default()
+            .after_client_packet(0)
+            .after_client_packet(0);
+        let answered = unreplied.after_backend_packet(0);
+        assert!(!is_assured(unreplied) && !is_assured(answered));
+        assert!(is_assured(answered.after_client_packet(0)));
+        let one_way = FlowState::default().after_client_packet_one_way(0);
+        assert!(is_assured(one_way), "replies are not tracked");
+        let syn_sent = FlowState::default().after_client_packet_one_way(tcp_flag::SYN);
+        assert!(
+            !is_assured(syn_sent)
+                && is_assured(syn_sent.after_client_packet_one_way(tcp_flag::ACK))
+        );
     }
 
     #[test]
-    fn what_is_silent_is_told_by_what_it_has_left() {
-        let (syn, asked) = (tcp_flag::SYN, 0);
-        for (flags, tcp) in [(syn, true), (asked, false)] {
-            let begun = FlowState::default().after_client(flags);
-            for state in [begun, begun.after_backend(flags | tcp_flag::ACK)] {
-                let left = u64::from(state.timeout(tcp)) - QUIET;
-                let replied = state.has(FlowState::REPLIED);
+    fn eviction_threshold_matches_the_timeout_of_each_unassured_state() {
+        let (syn, no_flags) = (tcp_flag::SYN, 0);
+        for (flags, tcp) in [(syn, true), (no_flags, false)] {
+            let unreplied = FlowState::default().after_client_packet(flags);
+            for state in [
+                unreplied,
+                unreplied.after_backend_packet(flags | tcp_flag::ACK),
+            ] {
+                let left = u64::from(state.timeout(tcp)) - EVICTION_IDLE_TICKS;
+                let replied = state.contains(FlowState::REPLIED);
                 assert_eq!(
-                    quiet(tcp.into(), replied.into()),
+                    ticks_left_when_evictable(tcp.into(), replied.into()),
                     left,
                     "{}",
                     state.name(tcp)
@@ -414,8 +457,10 @@ mod tests {
         let flow = flow.refreshed(at(50), state, true);
         assert_eq!(flow.refreshed(at(50), state, true), flow, "once a tick");
         assert!(!flow.is_expired(at(110)));
-        assert_eq!(flow.idle(at(53), true), 3);
-        let open = state.after_backend(0).after_client(tcp_flag::ACK);
+        assert_eq!(flow.idle_ticks(at(53), true), 3);
+        let open = state
+            .after_backend_packet(0)
+            .after_client_packet(tcp_flag::ACK);
         let flow = flow.refreshed(at(50), open, true);
         assert!(!flow.is_expired(at(50 + 86_400)));
         assert!(flow.is_expired(at(50 + 86_401)));
@@ -423,15 +468,21 @@ mod tests {
     }
 
     #[test]
-    fn a_cell_says_all_of_a_flow() {
+    fn flow_round_trips_through_its_packed_entry() {
         let state = FlowState(FlowState::NAT.0 | FlowState::REPLIED.0);
         let mut flow = Flow::new(BackendId::new(0xffff, 0xfe), 0xfffe_0000, state, true);
-        flow.source = 0xfd;
-        flow.port = Port::new(0xfcfb);
-        let cell = flow.cell(Cell::TAKEN | 0x00ab_cdef_0123_4567);
-        assert_eq!(Flow::read(cell), flow);
-        assert_eq!(cell.0[0] & Cell::MARK, Cell::TAKEN | 0x00ab_cdef_0100_0000);
+        flow.snat_addr_index = 0xfd;
+        flow.snat_port = Port::new(0xfcfb);
+        let entry = flow.to_entry(RawEntry::OCCUPIED | 0x00ab_cdef_0123_4567);
+        assert_eq!(Flow::from_entry(entry), flow);
+        assert_eq!(
+            entry.0[0] & RawEntry::FINGERPRINT_MASK,
+            RawEntry::OCCUPIED | 0x00ab_cdef_0100_0000
+        );
         let later = flow.refreshed(0xffff_ffff, state, true);
-        assert_eq!((later.source, later.port), (flow.source, flow.port));
+        assert_eq!(
+            (later.snat_addr_index, later.snat_port),
+            (flow.snat_addr_index, flow.snat_port)
+        );
     }
 }

@@ -1,191 +1,212 @@
-//! The tables of flows: buckets of cells.
+//! Layout of the flow tables `FLOWS` and `REPLIES`, which are two-choice hash tables stored in BPF
+//! arrays.
 //!
-//! A tuple stands in one of two buckets, whose lines are fetched at once, and says all that most
-//! packets ask: a client's in two lines of its bucket, so that one of a million flows costs the time
-//! of one miss; a backend's in one line of marks and, beside it, one of what they are of. In a hash
-//! table of the kernel's it costs several, one after the other: its bucket, and what is chained
-//! there, each with the key that is compared.
+//! A tuple is stored in one of two buckets. Both are prefetched together, and they hold all the
+//! data that most packets need, so a lookup among a million flows costs about one cache miss. A
+//! `FLOWS` bucket, keyed by the client's tuple, is two cache lines. A `REPLIES` bucket, keyed by
+//! the backend's tuple, is one line of fingerprints followed by one line for each entry. A BPF hash
+//! map would cost several dependent misses: one for the bucket, and one for each chained element
+//! whose key is compared.
 
 use crate::{BackendId, Tuple, hash};
 
-/// Cells of a bucket.
+/// Number of entries in each bucket of a flow table (its associativity).
 pub const WAYS: u32 = 8;
 
-/// Value of map `FLOWS`, 128 bytes: some of its cells.
+/// A bucket of the flow table that is keyed by the client's tuple: one value of the `FLOWS` map,
+/// 128 bytes.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Bucket(pub [Cell; WAYS as usize]);
+pub struct FlowBucket(pub [RawEntry; WAYS as usize]);
 
-/// Value of map `REPLIES`, 576 bytes: some of its cells. Word 0 of a cell is among the marks, and in
-/// bits 0–23 until when such replies need not keep their flow fresh; word 1 is [`Reply::owner`].
+/// A bucket of the flow table that is keyed by the reply tuple: one value of the `REPLIES` map, 576
+/// bytes.
+///
+/// Word 0 of each entry is stored in `fingerprints`. Its bits 0–23 hold the tick until which
+/// replies need not refresh their flow. Word 1 is [`ReplyData::flow_ref`].
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReplyBucket {
-    /// Words 0, one line.
-    pub marks: [u64; WAYS as usize],
-    /// A line of each.
-    pub replies: [Reply; WAYS as usize],
+    /// Word 0 of each of the bucket's entries, which holds the entry's fingerprint. The words share
+    /// one cache line.
+    pub fingerprints: [u64; WAYS as usize],
+    /// The reverse NAT data of the bucket's entries, one cache line each.
+    pub replies: [ReplyData; WAYS as usize],
 }
 
-/// What is known of a backend's packet, 64 bytes: all that makes it its frontend's.
+/// The data needed to reverse-NAT a backend's reply so that it comes from the frontend, 64 bytes.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Reply {
-    /// The place of its flow's cell in `FLOWS` (bits 0–31), and some of that cell's mark: one client's
-    /// is not another's at the same place. [`Self::GIVEN_UP`] where the cell is about to be nobody's.
-    pub owner: u64,
-    /// All of the packet's [`Key::hash`].
+pub struct ReplyData {
+    /// Reference to the flow that this reply entry belongs to. Bits 0–31 are the flow's index in
+    /// `FLOWS`. The upper bits are part of the flow's fingerprint, which detects that the index has
+    /// been reused. The value is [`Self::RELEASED`] while the reply entry is being freed.
+    pub flow_ref: u64,
+    /// The full 64-bit [`HashedTuple::hash`] of the reply's tuple.
     pub hash: u64,
-    /// The packet of its flow's client.
-    pub from: Tuple,
-    /// The backend that it is from.
+    /// The original tuple of the flow, as sent by the client.
+    pub client_tuple: Tuple,
+    /// The backend that sends the replies.
     pub backend: BackendId,
-    /// Index of its service, for the counters.
+    /// Index of the flow's service, used to update the service's counters.
     pub service: u32,
 }
 
-impl Reply {
-    /// See [`Self::owner`].
-    pub const GIVEN_UP: u64 = u64::MAX;
+impl ReplyData {
+    /// Value of [`Self::flow_ref`] while the reply entry is being freed.
+    pub const RELEASED: u64 = u64::MAX;
 
-    /// What [`Self::owner`] is of the flow at this place, whose client's packet has that key.
+    /// Returns the [`Self::flow_ref`] value for the flow at `index` in `FLOWS`, given the hashed
+    /// client tuple of that flow.
     #[inline(always)]
-    pub const fn owned(place: u32, client: &Key) -> u64 {
-        place as u64 | client.mark >> Cell::MARK_FROM << 32
+    pub const fn encode_flow_ref(index: u32, client: &HashedTuple) -> u64 {
+        index as u64 | client.fingerprint >> RawEntry::FINGERPRINT_SHIFT << 32
     }
 }
 
-/// How the words of cells stand in a bucket.
-pub trait Layout: Sized {
-    /// Words of a bucket.
+/// Describes the positions of each entry's two 64-bit words within a bucket.
+pub trait BucketLayout: Sized {
+    /// Size of a bucket in 64-bit words.
     const WORDS: usize = size_of::<Self>() / size_of::<u64>();
-    /// From word 0 of a cell to that of the next.
-    const FIRST_STEP: usize;
-    /// Where word 1 of the first cell stands.
-    const SECOND: usize;
-    /// From word 1 of a cell to that of the next.
-    const SECOND_STEP: usize;
+    /// Distance between word 0 of one entry and word 0 of the next, in 64-bit words.
+    const WORD0_STRIDE: usize;
+    /// Offset of the first entry's word 1 from the start of the bucket, in 64-bit words.
+    const WORD1_OFFSET: usize;
+    /// Distance between word 1 of one entry and word 1 of the next, in 64-bit words.
+    const WORD1_STRIDE: usize;
 }
 
-impl Layout for Bucket {
-    const FIRST_STEP: usize = 2;
-    const SECOND: usize = 1;
-    const SECOND_STEP: usize = 2;
+impl BucketLayout for FlowBucket {
+    const WORD0_STRIDE: usize = 2;
+    const WORD1_OFFSET: usize = 1;
+    const WORD1_STRIDE: usize = 2;
 }
 
-impl Layout for ReplyBucket {
-    const FIRST_STEP: usize = 1;
-    const SECOND: usize = WAYS as usize;
-    const SECOND_STEP: usize = size_of::<Reply>() / size_of::<u64>();
+impl BucketLayout for ReplyBucket {
+    const WORD0_STRIDE: usize = 1;
+    const WORD1_OFFSET: usize = WAYS as usize;
+    const WORD1_STRIDE: usize = size_of::<ReplyData>() / size_of::<u64>();
 }
 
-/// What a table has of one tuple, two words, each read and written as a whole.
+/// A flow table entry in packed form: two 64-bit words, each read and written atomically.
 ///
-/// Word 0 says whose it is, in bits 24–63, see [`Key::mark`]; its lower bits and word 1 are the
-/// table's. A cell with word 0 of [`Self::FREE`] is nobody's, one of [`Self::BUSY`] is about to
-/// be somebody's: whoever has put that there owns the cell.
+/// Bits 24–63 of word 0 hold the tuple's fingerprint, see [`HashedTuple::fingerprint`]. The meaning
+/// of the lower bits and of word 1 depends on the table. An unused entry has [`Self::FREE`] in
+/// word 0. Storing [`Self::BUSY`] there locks the entry for the writer that stored it.
 #[repr(transparent)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Cell(pub [u64; 2]);
+pub struct RawEntry(pub [u64; 2]);
 
-impl Cell {
-    /// Word 0 of one that is nobody's.
+impl RawEntry {
+    /// Value of word 0 in an unused entry.
     pub const FREE: u64 = 0;
-    /// Word 0 of one that is about to be somebody's.
-    pub const BUSY: u64 = 1 << Self::MARK_FROM;
-    /// The bits of word 0 that say whose it is.
-    pub const MARK: u64 = u64::MAX << Self::MARK_FROM;
-    /// The lowest of them.
-    pub const MARK_FROM: u32 = 24;
-    /// Set in every mark, and in neither of the others.
-    pub const TAKEN: u64 = 1 << 63;
+    /// Value of word 0 while a writer has locked the entry to fill or remove it.
+    pub const BUSY: u64 = 1 << Self::FINGERPRINT_SHIFT;
+    /// Mask of the bits of word 0 that hold the fingerprint.
+    pub const FINGERPRINT_MASK: u64 = u64::MAX << Self::FINGERPRINT_SHIFT;
+    /// Position of the lowest fingerprint bit in word 0.
+    pub const FINGERPRINT_SHIFT: u32 = 24;
+    /// The bit of word 0 that is set in every fingerprint, and in neither `FREE` nor `BUSY`.
+    pub const OCCUPIED: u64 = 1 << 63;
 
-    /// Whether it is somebody's.
+    /// Returns whether the entry holds a flow, that is, it is neither free nor locked.
     #[inline(always)]
-    pub const fn is_taken(self) -> bool {
-        self.0[0] & Self::TAKEN != 0
+    pub const fn is_occupied(self) -> bool {
+        self.0[0] & Self::OCCUPIED != 0
     }
 }
 
-/// Where a tuple may stand in a table, and what tells it from all others.
+/// The values derived from a tuple's hash for a flow table lookup: its two candidate buckets and
+/// its fingerprint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Key {
-    /// The tuple's hash under the node's secret.
+pub struct HashedTuple {
+    /// The hash of the tuple, keyed with the node's secret.
     pub hash: u64,
-    /// What word 0 of its cell says, in bits 24–63; the others are 0. They are other bits of a hash
-    /// than those that choose the first bucket, so that among a million flows hardly ever two share
-    /// a bucket and a mark (16 neighbours have one of 2³⁹: 2⁻¹⁶ in all); who stores a tuple finds
-    /// out.
-    pub mark: u64,
-    /// The bucket where it is looked for first.
-    pub first: u32,
-    /// The other one, which rarely is the same.
-    pub second: u32,
+    /// The fingerprint that identifies the tuple within its buckets, in bits 24–63. The lower bits
+    /// are 0.
+    ///
+    /// It mostly uses other hash bits than those that select the first bucket. Among a million
+    /// flows, the chance that any two share both a bucket and a fingerprint is about 2⁻¹⁶ (16
+    /// neighbours each, 2³⁹ fingerprints). Such a collision is detected on insertion.
+    pub fingerprint: u64,
+    /// Index of the bucket that is searched first.
+    pub first_bucket: u32,
+    /// Index of the alternative bucket. In rare cases it equals `first_bucket`.
+    pub second_bucket: u32,
 }
 
-impl Key {
-    /// The key of a tuple in a table of that many `buckets`, under a secret of the node's, so
-    /// that clients cannot tell which tuples share a bucket.
+impl HashedTuple {
+    /// Hashes `tuple` for a table with `buckets` buckets. The hash is keyed with the node's
+    /// `secret`, so that clients cannot predict which tuples share a bucket.
     #[inline(always)]
     pub const fn new(tuple: &Tuple, secret: u64, buckets: u32) -> Self {
         let hash = hash::tuple_hash(tuple, secret);
         Self {
             hash,
-            mark: hash << Cell::MARK_FROM | Cell::TAKEN,
-            first: hash::reduce(hash, buckets),
-            second: hash::reduce(hash.wrapping_mul(APART), buckets),
+            fingerprint: hash << RawEntry::FINGERPRINT_SHIFT | RawEntry::OCCUPIED,
+            first_bucket: hash::reduce_to_range(hash, buckets),
+            second_bucket: hash::reduce_to_range(
+                hash.wrapping_mul(SECOND_HASH_MULTIPLIER),
+                buckets,
+            ),
         }
     }
 }
 
-/// Odd, so that no two hashes become one.
-const APART: u64 = 0x9e37_79b9_7f4a_7c15;
+/// Multiplier that derives the second bucket's hash from the first. It is odd, so distinct hashes
+/// stay distinct.
+const SECOND_HASH_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// How many buckets a table has that is to hold `entries`: room for half as many more, since a
-/// tuple that finds both of its buckets full takes another's place. With so many hardly one of ten
-/// million does.
-pub const fn buckets(entries: u32) -> u32 {
-    let wanted = (entries as u64 * 3 / 2).div_ceil(WAYS as u64);
-    // Places are numbers of 32 bits.
-    if wanted < MOST as u64 {
-        wanted as u32 + 1
+/// Returns the number of buckets for a flow table that must hold `entries` flows.
+///
+/// The table gets 50 % spare capacity, because a new flow evicts another if both of its buckets are
+/// full. At this load that happens to less than about one flow in ten million.
+pub const fn flow_bucket_count(entries: u32) -> u32 {
+    let needed = (entries as u64 * 3 / 2).div_ceil(WAYS as u64);
+    // Entry indices must fit into 32 bits.
+    if needed < MAX_BUCKETS as u64 {
+        needed as u32 + 1
     } else {
-        MOST
+        MAX_BUCKETS
     }
 }
 
-const MOST: u32 = 1 << 24;
+const MAX_BUCKETS: u32 = 1 << 24;
 
-/// How many buckets the table of replies has beside one of flows with `buckets`. It is never more
-/// than half full, so that whoever has found room for a flow finds room for its replies.
+/// Returns the number of buckets of the reply table, given that of the flow table. The reply table
+/// is at most half full, so a flow that fits into the flow table also finds a free reply entry.
 #[inline(always)]
-pub const fn reply_buckets(buckets: u32) -> u32 {
+pub const fn reply_bucket_count(buckets: u32) -> u32 {
     2 * buckets
 }
 
-/// Value of map `ENDS`, 88 bytes, by the place of a flow's cell in `FLOWS`: bucket times
-/// [`WAYS`], and which cell of it. All of the flow that most of its client's packets do not need.
+/// The original and translated tuples of a flow, and other data that most client packets do not
+/// need: a value of the `ENDS` map, 88 bytes.
+///
+/// The key is the index of the flow's entry in `FLOWS`: the bucket number times [`WAYS`], plus the
+/// position within the bucket.
 #[repr(C, align(8))]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Ends {
-    /// Its client's packet.
-    pub from: Tuple,
-    /// That packet as its backend sees it; of protocol 0 where no replies are looked for.
-    pub to: Tuple,
-    /// Index of its service, for the counters.
+pub struct FlowTuples {
+    /// The tuple as sent by the client, before NAT.
+    pub original: Tuple,
+    /// The tuple after NAT, as the backend receives it. Its protocol is 0 if the flow's replies are
+    /// not tracked.
+    pub translated: Tuple,
+    /// Index of the flow's service, used to update the service's counters.
     pub service: u32,
-    /// The place of the cell in `REPLIES` that its replies are found by; [`Self::NONE`] without
-    /// one.
-    pub reply: u32,
+    /// Index of the flow's reverse entry in the `REPLIES` table, or [`Self::NO_INDEX`] if it has
+    /// none.
+    pub reply_index: u32,
 }
 
-impl Ends {
-    /// No place.
-    pub const NONE: u32 = u32::MAX;
+impl FlowTuples {
+    /// Sentinel that stands for "no entry" wherever an index into a flow table is expected.
+    pub const NO_INDEX: u32 = u32::MAX;
 }
 
-const _: () = assert!(size_of::<Ends>() == 88 && size_of::<Bucket>() == 128);
-const _: () = assert!(size_of::<Reply>() == 64 && size_of::<ReplyBucket>() == 576);
+const _: () = assert!(size_of::<FlowTuples>() == 88 && size_of::<FlowBucket>() == 128);
+const _: () = assert!(size_of::<ReplyData>() == 64 && size_of::<ReplyBucket>() == 576);
 
 #[cfg(test)]
 mod tests {
@@ -196,48 +217,58 @@ mod tests {
 
     const BUCKETS: u32 = 1_000;
 
-    fn keys() -> impl Iterator<Item = Key> {
+    fn keys() -> impl Iterator<Item = HashedTuple> {
         let vip = Addr::from(Ipv4Addr::new(192, 168, 56, 11));
         (0..16_u32).flat_map(move |client| {
             (0..4_000).map(move |port| {
                 let src = Ipv4Addr::from(0x0a00_0000 + client).into();
                 let tuple = Tuple::new(src, Port::new(port), vip, Port::new(80), 6);
-                Key::new(&tuple, 7, BUCKETS)
+                HashedTuple::new(&tuple, 7, BUCKETS)
             })
         })
     }
 
     #[test]
-    fn tuples_spread_over_both_of_their_buckets() {
-        // 64,000 tuples, 64 a bucket, of the first and of the second; also of the second among
-        // those that share a first one.
+    fn tuples_spread_evenly_and_independently_over_first_and_second_buckets() {
+        // 64,000 tuples give 64 per bucket on average. Count them by first bucket, by second
+        // bucket, and by the XOR of both, which would reveal a correlation between the two.
         let mut counts = vec![[0_u32; 3]; BUCKETS as usize];
         for key in keys() {
-            counts[key.first as usize][0] += 1;
-            counts[key.second as usize][1] += 1;
-            counts[(key.first ^ key.second) as usize % BUCKETS as usize][2] += 1;
+            counts[key.first_bucket as usize][0] += 1;
+            counts[key.second_bucket as usize][1] += 1;
+            counts[(key.first_bucket ^ key.second_bucket) as usize % BUCKETS as usize][2] += 1;
         }
-        // Six standard deviations.
-        let even = |n: &u32| (16..=112).contains(n);
-        assert!(counts.iter().all(|it| it[..2].iter().all(even)));
-        assert!(counts[1..].iter().all(|it| it[2] < 300), "they go together");
+        // Allow six standard deviations from the mean.
+        let is_near_mean = |n: &u32| (16..=112).contains(n);
+        assert!(
+            counts
+                .iter()
+                .all(|count| count[..2].iter().all(is_near_mean))
+        );
+        assert!(
+            counts[1..].iter().all(|count| count[2] < 300),
+            "the buckets are correlated"
+        );
     }
 
     #[test]
-    fn a_mark_is_neither_free_nor_busy_and_leaves_room() {
+    fn fingerprint_differs_from_free_and_busy_and_leaves_the_low_bits_zero() {
         for key in keys() {
-            assert!(Cell([key.mark, 0]).is_taken());
-            assert_eq!(key.mark & !Cell::MARK, 0);
+            assert!(RawEntry([key.fingerprint, 0]).is_occupied());
+            assert_eq!(key.fingerprint & !RawEntry::FINGERPRINT_MASK, 0);
         }
-        assert!(!Cell([Cell::FREE, 0]).is_taken() && !Cell([Cell::BUSY, 0]).is_taken());
+        assert!(
+            !RawEntry([RawEntry::FREE, 0]).is_occupied()
+                && !RawEntry([RawEntry::BUSY, 0]).is_occupied()
+        );
     }
 
     #[test]
-    fn a_table_has_room_for_what_it_is_to_hold() {
+    fn flow_table_is_sized_with_50_percent_spare_capacity() {
         for entries in [1, 3, 4, 1_000, 1 << 18, 1_000_000] {
-            let room = buckets(entries) * WAYS;
-            assert!(room * 2 >= entries * 3 && room <= entries * 3 / 2 + 16);
+            let capacity = flow_bucket_count(entries) * WAYS;
+            assert!(capacity * 2 >= entries * 3 && capacity <= entries * 3 / 2 + 16);
         }
-        assert_eq!(buckets(u32::MAX), MOST);
+        assert_eq!(flow_bucket_count(u32::MAX), MAX_BUCKETS);
     }
 }

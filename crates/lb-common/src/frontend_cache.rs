@@ -1,89 +1,105 @@
-//! Frontends where one load finds most of them.
+//! A direct-mapped cache of the `FRONTENDS` map, which finds most frontends with a single array
+//! access.
 
-use crate::{Entry, Frontend, hash::addr_and_number_hash};
+use crate::{Frontend, FrontendValue, hash::addr_and_number_hash};
 
-/// Entry of map `NEAR_FRONTENDS` (index: [`Place::index`]), four words: a frontend and what
-/// `FRONTENDS` says of it. Of several at one place the first one stands there, and the others are
-/// in `FRONTENDS` alone.
+/// A frontend and its value from the `FRONTENDS` map: an entry of the frontend cache
+/// `NEAR_FRONTENDS` (index: [`FrontendCacheKey::index`]), four words. If several frontends hash to
+/// one index, the first is cached and the others are only in `FRONTENDS`.
 ///
-/// Word 0 is the [`Entry`] (bits 0–31), the tag of whose it is (32–62), and whether others have the
-/// same place (63); 0 where nobody stands. Words 1–3 are [`Place::key`].
+/// Word 0 holds the [`FrontendValue`] (bits 0–31), the frontend's fingerprint (bits 32–62) and a
+/// collision flag (bit 63). It is 0 in an empty entry. Words 1–3 hold
+/// [`FrontendCacheKey::packed_frontend`].
 #[repr(transparent)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct NearFrontend(pub [u64; 4]);
+pub struct CachedFrontend(pub [u64; 4]);
 
-/// Where a frontend is looked for, and what stands there if it does.
+/// A frontend prepared for a lookup in the frontend cache: its index, and the values that a
+/// matching entry contains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place {
-    /// Index in map `NEAR_FRONTENDS`.
+pub struct FrontendCacheKey {
+    /// The frontend's index in the frontend cache, the `NEAR_FRONTENDS` map.
     pub index: u32,
-    /// Never 0. While a place changes hands its key may be another frontend's than its entry; a
-    /// tag stands in one word with the entry that is of it.
-    tag: u32,
-    /// The address, and the port in bits 0–15 and the protocol in 16–23 of the last word.
-    key: [u64; 3],
+    /// A non-zero hash of the frontend, stored in the same word as its value. While an entry is
+    /// being replaced, its key words and its value may belong to different frontends; the
+    /// fingerprint detects this.
+    fingerprint: u32,
+    /// The address in the first two words. The last word holds the port in bits 0–15 and the
+    /// protocol in bits 16–23.
+    packed_frontend: [u64; 3],
 }
 
-/// What there is at a place for the frontend that is looked for.
+/// The result of a lookup in the frontend cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Found {
-    /// Its entry.
-    Entry(Entry),
-    /// Others; it may be in `FRONTENDS` alone.
-    Shared,
-    /// Nothing: there is no such frontend.
-    Nothing,
+pub enum CacheLookup {
+    /// The frontend is cached, with this value.
+    Hit(FrontendValue),
+    /// The frontend is not cached, but several frontends hash to its index. It must be looked up in
+    /// the `FRONTENDS` map.
+    Collision,
+    /// The frontend does not exist, so no further lookup is needed.
+    Absent,
 }
 
-const SHARED: u64 = 1 << 63;
+const COLLISION_FLAG: u64 = 1 << 63;
 
-impl Place {
-    /// The place of a frontend.
+impl FrontendCacheKey {
+    /// Computes the cache index and fingerprint of `frontend`.
     #[inline(always)]
     pub const fn new(frontend: &Frontend) -> Self {
         let [a, b, c, d] = frontend.addr.words();
-        let rest = frontend.port.word() as u64 | (frontend.protocol as u64) << 16;
-        let hash = addr_and_number_hash(&frontend.addr, rest);
+        let port_and_protocol =
+            frontend.port.network_order() as u64 | (frontend.protocol as u64) << 16;
+        let hash = addr_and_number_hash(&frontend.addr, port_and_protocol);
         Self {
             index: (hash >> 50) as u32,
-            tag: (hash >> 18) as u32 >> 1 | 1,
-            key: [
+            fingerprint: (hash >> 18) as u32 >> 1 | 1,
+            packed_frontend: [
                 a as u64 | (b as u64) << 32,
                 c as u64 | (d as u64) << 32,
-                rest,
+                port_and_protocol,
             ],
         }
     }
 }
 
-impl NearFrontend {
-    /// Entries of the map.
+impl CachedFrontend {
+    /// Number of entries in the frontend cache.
     pub const LEN: usize = 1 << 14;
-    /// Words of 8 bytes in all of them.
+    /// Total size of the frontend cache in 64-bit words.
     pub const WORDS: usize = Self::LEN * size_of::<Self>() / size_of::<u64>();
 
-    /// What stands here for the frontend with this place.
+    /// Checks whether this cache entry holds the frontend identified by `cache_key`.
     #[inline(always)]
-    pub const fn find(self, place: &Place) -> Found {
-        let Self([lead, a, b, c]) = self;
-        let key = place.key;
-        if (lead & !SHARED) >> 32 == place.tag as u64 && a == key[0] && b == key[1] && c == key[2] {
-            Found::Entry(Entry(lead as u32))
-        } else if lead & SHARED != 0 {
-            Found::Shared
+    pub const fn lookup(self, cache_key: &FrontendCacheKey) -> CacheLookup {
+        let Self([word0, a, b, c]) = self;
+        let key = cache_key.packed_frontend;
+        if (word0 & !COLLISION_FLAG) >> 32 == cache_key.fingerprint as u64
+            && a == key[0]
+            && b == key[1]
+            && c == key[2]
+        {
+            CacheLookup::Hit(FrontendValue(word0 as u32))
+        } else if word0 & COLLISION_FLAG != 0 {
+            CacheLookup::Collision
         } else {
-            Found::Nothing
+            CacheLookup::Absent
         }
     }
 
-    /// Puts a frontend here, whose place this is; where another one stands, only that there are
-    /// several.
-    pub const fn add(&mut self, place: &Place, entry: Entry) {
+    /// Stores a frontend in this cache entry. If the entry is already occupied, only sets its
+    /// collision flag.
+    pub const fn insert(&mut self, cache_key: &FrontendCacheKey, value: FrontendValue) {
         if self.0[0] == 0 {
-            let [a, b, c] = place.key;
-            self.0 = [(place.tag as u64) << 32 | entry.0 as u64, a, b, c];
+            let [a, b, c] = cache_key.packed_frontend;
+            self.0 = [
+                (cache_key.fingerprint as u64) << 32 | value.0 as u64,
+                a,
+                b,
+                c,
+            ];
         } else {
-            self.0[0] |= SHARED;
+            self.0[0] |= COLLISION_FLAG;
         }
     }
 }
@@ -109,65 +125,81 @@ mod tests {
     }
 
     #[test]
-    fn neighbouring_frontends_have_places_of_their_own() {
-        let mut table = vec![NearFrontend::default(); NearFrontend::LEN];
+    fn frontends_with_consecutive_addresses_rarely_collide_in_the_cache() {
+        let mut table = vec![CachedFrontend::default(); CachedFrontend::LEN];
         let ports = [80, 443, 8080, 8443];
         let v4 = (0..100).flat_map(|host| ports.map(|port| frontend(host, port)));
         let v6 = (0..100).flat_map(|host| [1, 2, 0x100].map(|net| frontend6(net, host, 443)));
         let all: Vec<_> = v4.chain(v6).collect();
         for (service, frontend) in all.iter().enumerate() {
-            let place = Place::new(frontend);
-            table[place.index as usize].add(&place, Entry::new(service as u32, false));
+            let cache_key = FrontendCacheKey::new(frontend);
+            table[cache_key.index as usize]
+                .insert(&cache_key, FrontendValue::new(service as u32, false));
         }
-        let tags: BTreeSet<_> = all
+        let fingerprints: BTreeSet<_> = all
             .iter()
-            .map(Place::new)
-            .map(|it| (it.index, it.tag))
+            .map(FrontendCacheKey::new)
+            .map(|cache_key| (cache_key.index, cache_key.fingerprint))
             .collect();
-        assert_eq!(tags.len(), 700, "what shares a place has other tags");
-        let mut shared = 0;
+        assert_eq!(
+            fingerprints.len(),
+            700,
+            "colliding frontends have different fingerprints"
+        );
+        let mut collisions = 0;
         for (service, frontend) in all.iter().enumerate() {
-            let place = Place::new(frontend);
-            match table[place.index as usize].find(&place) {
-                Found::Entry(entry) => assert_eq!(entry.service(), service as u32),
-                Found::Shared => shared += 1,
-                Found::Nothing => panic!("{frontend:?} is nowhere"),
+            let cache_key = FrontendCacheKey::new(frontend);
+            match table[cache_key.index as usize].lookup(&cache_key) {
+                CacheLookup::Hit(entry) => assert_eq!(entry.service(), service as u32),
+                CacheLookup::Collision => collisions += 1,
+                CacheLookup::Absent => panic!("{frontend:?} was not found"),
             }
         }
-        // Fifteen are to be expected of 700 in 16,384 places.
-        assert!(shared < 35, "{shared} of 700 share a place");
+        // About 15 collisions are expected for 700 frontends in 16,384 entries.
+        assert!(collisions < 35, "{collisions} of 700 collide");
     }
 
     #[test]
-    fn what_is_not_there_is_not_found() {
-        let (here, place) = (frontend(1, 80), Place::new(&frontend(1, 80)));
-        let mut near = NearFrontend::default();
-        assert_eq!(near.find(&place), Found::Nothing);
-        near.add(&place, Entry::new(7, false));
-        assert_eq!(near.find(&place), Found::Entry(Entry::new(7, false)));
-        let other = Place {
-            index: place.index,
-            ..Place::new(&frontend(1, 81))
+    fn cache_lookup_distinguishes_hit_collision_and_absent_frontend() {
+        let (cached_frontend, cache_key) =
+            (frontend(1, 80), FrontendCacheKey::new(&frontend(1, 80)));
+        let mut cache_entry = CachedFrontend::default();
+        assert_eq!(cache_entry.lookup(&cache_key), CacheLookup::Absent);
+        cache_entry.insert(&cache_key, FrontendValue::new(7, false));
+        assert_eq!(
+            cache_entry.lookup(&cache_key),
+            CacheLookup::Hit(FrontendValue::new(7, false))
+        );
+        let colliding_key = FrontendCacheKey {
+            index: cache_key.index,
+            ..FrontendCacheKey::new(&frontend(1, 81))
         };
-        assert_eq!(near.find(&other), Found::Nothing);
-        let mut same_tag = place;
-        same_tag.key[2] += 1;
-        assert_eq!(near.find(&same_tag), Found::Nothing, "{here:?}");
-        near.add(&other, Entry::new(8, false));
-        assert_eq!(near.find(&other), Found::Shared);
-        let stays = near.find(&place);
-        assert_eq!(stays, Found::Entry(Entry::new(7, false)));
+        assert_eq!(cache_entry.lookup(&colliding_key), CacheLookup::Absent);
+        let mut same_fingerprint = cache_key;
+        same_fingerprint.packed_frontend[2] += 1;
+        assert_eq!(
+            cache_entry.lookup(&same_fingerprint),
+            CacheLookup::Absent,
+            "{cached_frontend:?}"
+        );
+        cache_entry.insert(&colliding_key, FrontendValue::new(8, false));
+        assert_eq!(cache_entry.lookup(&colliding_key), CacheLookup::Collision);
+        let first_lookup = cache_entry.lookup(&cache_key);
+        assert_eq!(first_lookup, CacheLookup::Hit(FrontendValue::new(7, false)));
     }
 
     #[test]
-    fn a_key_that_is_half_another_ones_is_nobodys() {
-        let (old, new) = (Place::new(&frontend(1, 80)), Place::new(&frontend(2, 80)));
-        let [mut before, mut after] = [NearFrontend::default(); 2];
-        before.add(&old, Entry::new(1, false));
-        after.add(&new, Entry::new(2, false));
-        // Whoever has read the lead of one and the key of the other.
-        let mixed = NearFrontend([after.0[0], before.0[1], before.0[2], before.0[3]]);
-        assert_eq!(mixed.find(&old), Found::Nothing);
-        assert_eq!(mixed.find(&new), Found::Nothing);
+    fn half_replaced_cache_entry_matches_neither_frontend() {
+        let (old, new) = (
+            FrontendCacheKey::new(&frontend(1, 80)),
+            FrontendCacheKey::new(&frontend(2, 80)),
+        );
+        let [mut before, mut after] = [CachedFrontend::default(); 2];
+        before.insert(&old, FrontendValue::new(1, false));
+        after.insert(&new, FrontendValue::new(2, false));
+        // Simulate a torn read: word 0 of the new entry with the key words of the old one.
+        let mixed = CachedFrontend([after.0[0], before.0[1], before.0[2], before.0[3]]);
+        assert_eq!(mixed.lookup(&old), CacheLookup::Absent);
+        assert_eq!(mixed.lookup(&new), CacheLookup::Absent);
     }
 }

@@ -1,41 +1,43 @@
-//! Host flows: connections of the kernel's own stack that use an address of Naru's.
+//! Host flows: connections of the kernel's own network stack that use an address that Naru also
+//! uses.
 //!
-//! The node's sockets and netfilter (masquerading, kube-proxy's DNAT) choose ports without regard to
-//! Naru. Their connections are tracked so that Naru neither takes their packets nor allocates their
-//! ports.
+//! The node's sockets and netfilter (masquerading, kube-proxy's DNAT) choose ports without regard
+//! to Naru. Their connections are tracked so that Naru neither intercepts their packets nor
+//! allocates their ports for SNAT.
 
 use crate::{
     FlowState, Port,
-    bits::Bits,
-    flow::{is_past, tcp_flag},
+    bits::BitField,
+    flow::{has_expired, tcp_flag},
 };
 
-/// Value of map `HOST_FLOWS`, one word. The key is the tuple of the connection's inbound packets as
-/// they are on the wire.
+/// A tracked connection of the host's own network stack: the value of the `HOST_FLOWS` map, one
+/// word. The key is the tuple of the connection's inbound packets as they appear on the wire.
 ///
-/// In its [`FlowState`] the stack has the role of the client, and the peer that of the backend.
+/// In its [`FlowState`], the host has the role of the client and the remote peer that of the
+/// backend.
 #[repr(transparent)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HostFlow(pub u64);
 
 impl HostFlow {
-    const EXPIRES: Bits = Bits::first(32);
-    const PORT: Bits = Self::EXPIRES.next(16);
-    const STATE: Bits = Self::PORT.next(8);
+    const EXPIRES: BitField = BitField::lowest(32);
+    const PORT: BitField = Self::EXPIRES.next_field(16);
+    const STATE: BitField = Self::PORT.next_field(8);
 
-    /// Creates the entry of a connection that had a packet in tick `now`.
+    /// Creates the entry for a connection whose most recent packet was seen in tick `now`.
     #[inline(always)]
     pub const fn new(stack_port: Port, state: FlowState, tcp: bool, now: u32) -> Self {
-        let word = Self::EXPIRES.put(0, now.wrapping_add(state.timeout(tcp)) as u64);
-        let word = Self::PORT.put(word, stack_port.word() as u64);
-        Self(Self::STATE.put(word, state.0 as u64))
+        let word = Self::EXPIRES.with_value(0, now.wrapping_add(state.timeout(tcp)) as u64);
+        let word = Self::PORT.with_value(word, stack_port.network_order() as u64);
+        Self(Self::STATE.with_value(word, state.0 as u64))
     }
 
-    /// Returns the local port as the stack knows it. It differs from the key's destination port if
-    /// Naru translates the connection.
+    /// Returns the local port as the host's stack sees it. It differs from the key's destination
+    /// port if Naru translates the connection.
     #[inline(always)]
     pub const fn stack_port(self) -> Port {
-        Port::from_word(Self::PORT.get(self.0) as u16)
+        Port::from_network_order(Self::PORT.get(self.0) as u16)
     }
 
     /// Returns the connection's state.
@@ -47,10 +49,10 @@ impl HostFlow {
     /// Returns whether the connection has been idle for longer than its state allows.
     #[inline(always)]
     pub const fn is_expired(self, now: u32) -> bool {
-        is_past(Self::EXPIRES.get(self.0) as u32, now)
+        has_expired(Self::EXPIRES.get(self.0) as u32, now)
     }
 
-    /// Returns the entry after a packet from the stack.
+    /// Returns the updated entry after the host has sent a packet with `tcp_flags`.
     #[inline(always)]
     #[must_use]
     pub const fn after_outbound(self, tcp_flags: u8, tcp: bool, now: u32) -> Self {
@@ -61,32 +63,37 @@ impl HostFlow {
         } else {
             self.state()
         };
-        Self::new(self.stack_port(), state.after_client(tcp_flags), tcp, now)
+        Self::new(
+            self.stack_port(),
+            state.after_client_packet(tcp_flags),
+            tcp,
+            now,
+        )
     }
 
-    /// Returns the entry after a packet from the peer.
+    /// Returns the updated entry after the remote peer has sent a packet with `tcp_flags`.
     #[inline(always)]
     #[must_use]
     pub const fn after_inbound(self, tcp_flags: u8, tcp: bool, now: u32) -> Self {
-        let state = self.state().after_backend(tcp_flags);
+        let state = self.state().after_backend_packet(tcp_flags);
         Self::new(self.stack_port(), state, tcp, now)
     }
 }
 
-/// Value of map `NODE_PORTS` (key: [`crate::Frontend`]), which lists the frontends that are node
-/// ports.
+/// Tells whether a frontend is a node port and whether it is being drained: the value of the
+/// `NODE_PORTS` map (key: [`crate::Frontend`]).
 ///
-/// No other node knows such a frontend, so its flows never use mode `dsr`.
+/// Other nodes do not know this node's node port frontends, so their flows never use `dsr` mode.
 #[repr(transparent)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct NodePortUse(pub u32);
+pub struct NodePortState(pub u32);
 
-impl NodePortUse {
-    /// The frontend is no node port.
+impl NodePortState {
+    /// The frontend is not a node port.
     pub const NONE: Self = Self(0);
     /// Naru serves the node port.
     pub const SERVED: Self = Self(1);
-    /// Naru forwards the flows that it has, and leaves new ones to kube-proxy.
+    /// Naru keeps forwarding the node port's existing flows and leaves new ones to kube-proxy.
     pub const DRAINING: Self = Self(2);
 }
 
@@ -96,9 +103,9 @@ mod tests {
     use crate::flow::tcp_flag::{ACK, FIN, SYN};
 
     #[test]
-    fn a_connection_is_kept_as_long_as_its_state_requires() {
+    fn host_flow_expires_after_the_timeout_of_its_tcp_state() {
         let port = Port::new(30_080);
-        let opened = HostFlow::new(port, FlowState::NEW.after_client(SYN), true, 100);
+        let opened = HostFlow::new(port, FlowState::NEW.after_client_packet(SYN), true, 100);
         assert!(!opened.is_expired(160) && opened.is_expired(161));
         let accepted = opened.after_inbound(SYN | ACK, true, 100);
         let established = accepted.after_outbound(ACK, true, 100);

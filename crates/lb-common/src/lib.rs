@@ -1,12 +1,12 @@
-//! What the kernel program and the agent share: map keys and values, the flow
-//! hash, Maglev tables, checksum arithmetic, verdicts.
+//! Definitions shared by the BPF programs and the agent: map keys and values, the flow hash, Maglev
+//! tables, checksum arithmetic and verdicts.
 //!
-//! No I/O, no allocation, no dependency: the crate is compiled for the kernel
-//! (`bpfel-unknown-none`) and for the host alike, so what it defines has one
-//! layout and one meaning on both sides.
+//! The crate has no I/O, no allocation and no dependencies. It is compiled both for the kernel
+//! (`bpfel-unknown-none`) and for the host, so every type has the same layout and meaning on both
+//! sides.
 //!
-//! Byte order is carried by types: [`Addr`] and [`Port`] hold what stands on the
-//! wire and only hand out host values through named accessors.
+//! Byte order is enforced by types: [`Addr`] and [`Port`] store network byte order and expose
+//! host-order values only through named accessors.
 #![cfg_attr(not(test), no_std)]
 
 pub mod addr;
@@ -41,26 +41,27 @@ pub mod verdict;
 
 pub use addr::{Addr, Family, Port, Protocol, Tuple};
 pub use backend::{Backend, BackendId, Mode};
-pub use claim::{Claim, ClaimCount};
-pub use device::{Device, Near, SnatSource};
+pub use claim::{ArpNdpCounters, Claim};
+pub use device::{CachedDevice, Device, SnatSource};
 pub use flow::{Flow, FlowState};
-pub use flow_table::{Bucket, Cell, Ends, Reply, ReplyBucket};
-pub use frontend_cache::NearFrontend;
-pub use host_flow::{HostFlow, NodePortUse};
-pub use next_hop::{ClientHop, Hop};
-pub use offload::Offload;
-pub use pod_ip::Direct;
-pub use rev_nat::Primary;
-pub use service::{AddressUse, Affinity, Algorithm, Client, Entry, Frontend, SlotTable};
+pub use flow_table::{FlowBucket, FlowTuples, RawEntry, ReplyBucket, ReplyData};
+pub use frontend_cache::CachedFrontend;
+pub use host_flow::{HostFlow, NodePortState};
+pub use next_hop::{CachedNextHop, ClientNextHop};
+pub use offload::OffloadEntry;
+pub use pod_ip::PodIpConnection;
+pub use rev_nat::StatelessRevNat;
+pub use service::{
+    AddressRoles, Affinity, Algorithm, Frontend, FrontendValue, ServiceClient, SlotTable,
+};
 pub use slot::Slot;
-pub use socket::{Peer, Socket};
+pub use socket::{SocketKey, SocketTranslation};
 pub use stats::{Stats, VerdictCount};
 pub use trace::Trace;
 pub use verdict::{Hook, Verdict};
 
-/// Version of the layout and meaning of every pinned map.
+/// Version of the layout and meaning of all pinned maps.
 ///
-/// Maps are pinned below a directory that carries this number; contents written
-/// under another number are never reused. Raise it with every change of a type in
-/// this crate that stands in a map.
+/// Maps are pinned in a directory named after this number, and maps of another version are never
+/// reused. Increment it whenever a type in this crate that is stored in a map changes.
 pub const ABI_VERSION: u32 = 10;

@@ -2,69 +2,78 @@
 
 use crate::hash::bytes_hash;
 
-/// The table sizes to choose from: primes, so that every skip visits every slot.
-pub const LADDER: [u32; 4] = [1_021, 4_093, 16_381, 65_537];
+/// The supported Maglev table sizes. All are prime, so that a permutation with any skip value
+/// visits every slot.
+pub const TABLE_SIZES: [u32; 4] = [1_021, 4_093, 16_381, 65_537];
 
-/// The size that a service gets unless told otherwise.
+/// The default number of slots in a service's Maglev table.
 pub const DEFAULT_SLOTS: u32 = 65_537;
 
 const OFFSET_SEED: u64 = 0x6f66_6673_6574_0001;
 const SKIP_SEED: u64 = 0x736b_6970_0000_0002;
 
-/// One backend's walk over the table: its permutation and how far it has come.
+/// A backend's Maglev permutation (offset and skip), and its current position while the table is
+/// being populated.
 #[derive(Clone, Copy, Debug)]
-pub struct Cursor {
-    next: u32,
+pub struct Permutation {
+    next_slot: u32,
     skip: u32,
     weight: u32,
-    credit: u64,
+    weight_credit: u64,
 }
 
-impl Cursor {
-    /// The permutation of the backend that `name` identifies on every node alike.
+impl Permutation {
+    /// Derives a backend's permutation from `name`, which must be the same on every node.
     ///
-    /// `weight` is its share of the slots relative to the others; 0 takes none.
+    /// `weight` is the backend's relative share of the slots. A backend with weight 0 gets no
+    /// slots.
     pub fn new(name: &[u8], weight: u32, seed: u64, slots: u32) -> Self {
         let offset = bytes_hash(name, seed ^ OFFSET_SEED) % u64::from(slots);
         let skip = bytes_hash(name, seed ^ SKIP_SEED) % u64::from(slots - 1) + 1;
         Self {
-            next: offset as u32,
+            next_slot: offset as u32,
             skip: skip as u32,
             weight,
-            credit: 0,
+            weight_credit: 0,
         }
     }
 }
 
-/// Marks a slot that no backend has taken.
+/// Marks a slot that is not assigned to any backend.
 pub const EMPTY: u32 = u32::MAX;
 
-/// Fills `table` with indices into `cursors`; its length must be a prime of [`LADDER`].
+/// Populates a Maglev `table` with indices into `permutations`. The table's length must be one of
+/// the primes in [`TABLE_SIZES`].
 ///
-/// The backends take turns: each takes the next free slot of its own permutation,
-/// a backend of a lower weight in proportionally fewer rounds. The order of
-/// `cursors` decides who takes a contested slot, so callers sort them by name.
-/// Without any weight above 0 the table stays [`EMPTY`].
-pub fn populate(table: &mut [u32], cursors: &mut [Cursor]) {
+/// In each round, every backend claims the next free slot of its permutation. Backends with a lower
+/// weight take part in proportionally fewer rounds. The order of `permutations` decides which
+/// backend gets a contested slot, so callers sort them by name. If all weights are 0, every slot
+/// stays [`EMPTY`].
+pub fn populate_table(table: &mut [u32], permutations: &mut [Permutation]) {
     table.fill(EMPTY);
     let slots = table.len() as u32;
-    let Some(heaviest) = cursors.iter().map(|c| c.weight).max().filter(|&w| w > 0) else {
+    let Some(max_weight) = permutations
+        .iter()
+        .map(|permutation| permutation.weight)
+        .max()
+        .filter(|&weight| weight > 0)
+    else {
         return;
     };
     let mut filled = 0;
     loop {
-        for (index, cursor) in cursors.iter_mut().enumerate() {
-            cursor.credit += u64::from(cursor.weight);
-            if cursor.credit < u64::from(heaviest) {
+        for (index, permutation) in permutations.iter_mut().enumerate() {
+            permutation.weight_credit += u64::from(permutation.weight);
+            if permutation.weight_credit < u64::from(max_weight) {
                 continue;
             }
-            cursor.credit -= u64::from(heaviest);
-            let mut slot = cursor.next;
+            permutation.weight_credit -= u64::from(max_weight);
+            let mut slot = permutation.next_slot;
             while table[slot as usize] != EMPTY {
-                slot = advance(slot, cursor.skip, slots);
+                slot = advance_slot(slot, permutation.skip, slots);
             }
             table[slot as usize] = index as u32;
-            cursor.next = advance(slot, cursor.skip, slots);
+            permutation.next_slot = advance_slot(slot, permutation.skip, slots);
             filled += 1;
             if filled == slots {
                 return;
@@ -73,7 +82,7 @@ pub fn populate(table: &mut [u32], cursors: &mut [Cursor]) {
     }
 }
 
-fn advance(slot: u32, skip: u32, slots: u32) -> u32 {
+fn advance_slot(slot: u32, skip: u32, slots: u32) -> u32 {
     let next = slot + skip;
     if next >= slots { next - slots } else { next }
 }
@@ -84,13 +93,13 @@ mod tests {
 
     use super::*;
 
-    fn table(names: &[(String, u32)], slots: u32) -> Vec<String> {
-        let mut cursors: Vec<_> = names
+    fn build_table(names: &[(String, u32)], slots: u32) -> Vec<String> {
+        let mut permutations: Vec<_> = names
             .iter()
-            .map(|(name, weight)| Cursor::new(name.as_bytes(), *weight, 1, slots))
+            .map(|(name, weight)| Permutation::new(name.as_bytes(), *weight, 1, slots))
             .collect();
         let mut table = vec![EMPTY; slots as usize];
-        populate(&mut table, &mut cursors);
+        populate_table(&mut table, &mut permutations);
         table
             .into_iter()
             .map(|index| names[index as usize].0.clone())
@@ -101,17 +110,17 @@ mod tests {
         (0..n).map(|i| (format!("10.244.1.{i}:3000"), 1)).collect()
     }
 
-    fn share(table: &[String], name: &str) -> usize {
+    fn count_slots_of(table: &[String], name: &str) -> usize {
         table.iter().filter(|owner| *owner == name).count()
     }
 
     #[test]
-    fn equal_backends_differ_by_one_slot_at_most() {
+    fn slot_counts_of_equally_weighted_backends_differ_by_at_most_one() {
         for n in [1, 5, 100, 600] {
             let names = backends(n);
-            let table = table(&names, 65_537);
+            let table = build_table(&names, 65_537);
             for (name, _) in &names {
-                let owned = share(&table, name);
+                let owned = count_slots_of(&table, name);
                 assert!(
                     (65_537 / n..=65_537 / n + 1).contains(&owned),
                     "{name} of {n}: {owned}"
@@ -121,42 +130,43 @@ mod tests {
     }
 
     #[test]
-    fn removing_one_of_a_hundred_moves_little_more_than_its_share() {
+    fn removing_one_of_100_backends_reassigns_under_2_percent_of_the_slots() {
         let mut names = backends(100);
-        let before = table(&names, 65_537);
-        let gone = names.remove(37).0;
-        let after = table(&names, 65_537);
+        let before = build_table(&names, 65_537);
+        let removed = names.remove(37).0;
+        let after = build_table(&names, 65_537);
         let moved = before
             .iter()
             .zip(&after)
             .filter(|(old, new)| old != new)
             .count();
-        let needed = share(&before, &gone);
+        let needed = count_slots_of(&before, &removed);
         let percent = |n: usize| 100.0 * n as f64 / 65_537.0;
-        // DESIGN's figure: 1.57 % moved, 0.57 % more than needed.
+        // Expected: 1.57 % of the slots move, which is 0.57 % more than the minimum.
         assert!(percent(moved) < 2.0, "{} % moved", percent(moved));
         assert!(percent(moved - needed) < 1.0);
     }
 
     proptest! {
         #[test]
-        fn shares_follow_weights(weights in prop::collection::vec(0_u32..=20, 1..30)) {
+        fn slot_counts_are_proportional_to_backend_weights(weights in prop::collection::vec(0_u32..=20, 1..30)) {
             prop_assume!(weights.iter().any(|&w| w > 0));
             let names: Vec<_> = weights
                 .iter()
                 .enumerate()
                 .map(|(i, &w)| (format!("10.0.0.{i}:80"), w))
                 .collect();
-            let table = table(&names, 16_381);
+            let table = build_table(&names, 16_381);
             let total: u32 = weights.iter().sum();
             let backends = weights.iter().filter(|&&w| w > 0).count() as f64;
             for (name, weight) in &names {
                 let part = f64::from(*weight) / f64::from(total);
                 let ideal = 16_381.0 * part;
-                let owned = share(&table, name) as f64;
-                // Each is a turn at most from what is due in its round, and the last
-                // round is cut short: one slot of its own, its part of everyone's, and
-                // the cut.
+                let owned = count_slots_of(&table, name) as f64;
+                // Each backend is at most one slot away from its exact share in any round, and the
+                // last round is incomplete. The bound therefore allows one slot for the backend's
+                // own rounding, its fraction of all backends' rounding, and one slot for the last
+                // round.
                 let bound = 2.0 + backends * part;
                 prop_assert!(
                     (owned - ideal).abs() <= bound,

@@ -1,62 +1,67 @@
-//! Next hops that were looked up a moment ago.
+//! Entries of the next-hop caches, which hold the results of recent FIB lookups.
 
-use crate::{Port, Tuple, bits::Bits, hash};
+use crate::{Port, Tuple, bits::BitField, hash};
 
-/// Entry of map `HOPS` (index: [`crate::BackendId::index`]), two words: how frames of map
-/// `BACKENDS`' entry leave, by the interface that they came by. Whoever reads half of a change finds
-/// tags that differ.
+/// A cached FIB lookup, packed into two words: the next hop's MAC address, the interface and the
+/// MTU. It is the entry of the `HOPS` map (index: [`crate::BackendId::index`]), and applies to
+/// frames that leave through the interface they arrived on.
+///
+/// Both words carry the generation, so a reader detects a half-written entry by the mismatch.
 #[repr(transparent)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Hop(pub [u64; 2]);
+pub struct CachedNextHop(pub [u64; 2]);
 
-/// Set in the link address of a router behind which packets travel inside others: no machine has an address
-/// for groups.
-pub const TUNNEL: u64 = 1;
+/// Flag in a cached next-hop MAC address which means that packets must be GUE-encapsulated, because
+/// the next hop is a router. It reuses the multicast bit, which is never set in a real next hop's
+/// address.
+pub const NEEDS_ENCAP: u64 = 1;
 
-/// What must be as it was when a [`Hop`] was found: the time in ticks of about a second, so that
-/// it never counts for longer than that lasts, and the agent's count of changes of the network.
+/// Returns the current cache generation. A [`CachedNextHop`] is valid only in the generation in
+/// which it was stored. The generation changes with each tick `now` (about a second) and with
+/// `epoch`, which the agent increments when the network changes.
 #[inline(always)]
-pub const fn tag(now: u32, epoch: u64) -> u32 {
+pub const fn cache_generation(now: u32, epoch: u64) -> u32 {
     now.wrapping_add((epoch as u32).wrapping_mul(0x9e37_79b1))
 }
 
-impl Hop {
-    // Of the first word.
-    const MAC: Bits = Bits::first(48);
-    const HALF_TAG: Bits = Self::MAC.next(16);
-    // Of the second one.
-    const IFINDEX: Bits = Bits::first(16);
-    const MTU: Bits = Self::IFINDEX.next(16);
-    const TAG: Bits = Self::MTU.next(32);
+impl CachedNextHop {
+    // Fields of word 0.
+    const MAC: BitField = BitField::lowest(48);
+    const GENERATION_LOW: BitField = Self::MAC.next_field(16);
+    // Fields of word 1.
+    const IFINDEX: BitField = BitField::lowest(16);
+    const MTU: BitField = Self::IFINDEX.next_field(16);
+    const GENERATION: BitField = Self::MTU.next_field(32);
 
-    /// By interface `ifindex`, to the link address `mac` (six bytes, the first one lowest), in
-    /// packets of up to `mtu` bytes; none where the words have no room for it.
+    /// Creates an entry for the next hop `mac` (packed, first byte lowest) on interface `ifindex`,
+    /// valid for packets of up to `mtu` bytes. Returns `None` if `ifindex` does not fit into 16
+    /// bits.
     #[inline(always)]
-    pub const fn new(mac: u64, ifindex: u32, mtu: u32, tag: u32) -> Option<Self> {
-        if ifindex as u64 > Self::IFINDEX.max() {
+    pub const fn new(mac: u64, ifindex: u32, mtu: u32, generation: u32) -> Option<Self> {
+        if ifindex as u64 > Self::IFINDEX.max_value() {
             return None;
         }
-        let mtu = if mtu as u64 > Self::MTU.max() {
-            Self::MTU.max()
+        let mtu = if mtu as u64 > Self::MTU.max_value() {
+            Self::MTU.max_value()
         } else {
             mtu as u64
         };
-        let whole = Self::MTU.put(ifindex as u64, mtu);
+        let word1 = Self::MTU.with_value(ifindex as u64, mtu);
         Some(Self([
-            Self::HALF_TAG.put(mac, tag as u64),
-            Self::TAG.put(whole, tag as u64),
+            Self::GENERATION_LOW.with_value(mac, generation as u64),
+            Self::GENERATION.with_value(word1, generation as u64),
         ]))
     }
 
-    /// The link address, where this was found under the very `tag`, by `ifindex`, and packets of
-    /// `len` bytes fit.
+    /// Returns the next hop's MAC address if the entry was stored in this `generation`, is for
+    /// interface `ifindex`, and a packet of `len` bytes fits its MTU.
     #[inline(always)]
-    pub const fn leads(self, tag: u32, ifindex: u32, len: u32) -> Option<u64> {
-        let [mac, whole] = self.0;
-        let same =
-            Self::TAG.get(whole) as u32 == tag && Self::HALF_TAG.get(mac) as u16 == tag as u16;
-        let fits = len as u64 <= Self::MTU.get(whole);
-        if same && fits && Self::IFINDEX.get(whole) as u32 == ifindex && ifindex != 0 {
+    pub const fn mac_if_valid(self, generation: u32, ifindex: u32, len: u32) -> Option<u64> {
+        let [mac, word1] = self.0;
+        let is_current = Self::GENERATION.get(word1) as u32 == generation
+            && Self::GENERATION_LOW.get(mac) as u16 == generation as u16;
+        let fits = len as u64 <= Self::MTU.get(word1);
+        if is_current && fits && Self::IFINDEX.get(word1) as u32 == ifindex && ifindex != 0 {
             Some(Self::MAC.get(mac))
         } else {
             None
@@ -64,52 +69,65 @@ impl Hop {
     }
 }
 
-/// Entry of map `CLIENT_HOPS`, three words: how frames to a client leave, and which one that is.
+/// The cached next hop towards a client: an entry of the `CLIENT_HOPS` map, three words.
 ///
-/// All CPUs write it, each its words one after the other: whoever reads words of two of them finds
-/// a check that is of neither.
+/// All CPUs write the map without locking, one word at a time. The third word is a checksum over
+/// the client's key and the other two words. It identifies the client and detects a mix of two
+/// writes.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ClientHop {
-    hop: Hop,
-    check: u64,
+pub struct ClientNextHop {
+    next_hop: CachedNextHop,
+    checksum: u64,
 }
 
-/// Entries of map `CLIENT_HOPS`: 96 kB, which stay in the cache where they are of use.
-pub const CLIENT_HOPS: usize = 1 << 12;
+/// Number of entries in the cache of next hops towards clients (map `CLIENT_HOPS`). At 96 kB it is
+/// small enough to stay in the CPU cache.
+pub const CLIENT_CACHE_LEN: usize = 1 << 12;
 
-impl ClientHop {
-    /// The way of frames to the client that `key` tells from others, see [`client_key`].
+impl ClientNextHop {
+    /// Creates the cache entry for the client identified by `key`, see [`client_route_key`].
     #[inline(always)]
-    pub const fn new(key: u64, hop: Hop) -> Self {
-        let [one, other] = hop.0;
-        let check = key ^ one ^ other.rotate_left(32);
-        Self { hop, check }
+    pub const fn new(key: u64, hop: CachedNextHop) -> Self {
+        let [word0, word1] = hop.0;
+        let checksum = key ^ word0 ^ word1.rotate_left(32);
+        Self {
+            next_hop: hop,
+            checksum,
+        }
     }
 
-    /// The link address, as [`Hop::leads`] says, where this is of that client.
+    /// Returns the next hop's MAC address if the entry belongs to the client identified by `key`
+    /// and is valid according to [`CachedNextHop::mac_if_valid`].
     #[inline(always)]
-    pub const fn leads(self, key: u64, tag: u32, ifindex: u32, len: u32) -> Option<u64> {
-        if Self::new(key, self.hop).check != self.check {
+    pub const fn mac_if_valid(
+        self,
+        key: u64,
+        generation: u32,
+        ifindex: u32,
+        len: u32,
+    ) -> Option<u64> {
+        if Self::new(key, self.next_hop).checksum != self.checksum {
             return None;
         }
-        self.hop.leads(tag, ifindex, len)
+        self.next_hop.mac_if_valid(generation, ifindex, len)
     }
 }
 
-/// What tells the way of a packet from others: all that rules may choose a route by, but the client's
-/// port; under a secret of the node's, so that clients cannot tell who shares one.
+/// Returns the next-hop cache key for a packet to a client. It covers all fields that routing rules
+/// can match, except the client's port. The hash is keyed with the node's `secret`, so that clients
+/// cannot predict collisions.
 #[inline(always)]
-pub const fn client_key(packet: &Tuple, tos: u8, secret: u64) -> u64 {
-    let tos = Port::from_word(tos as u16);
-    let way = Tuple::new(
+pub const fn client_route_key(packet: &Tuple, tos: u8, secret: u64) -> u64 {
+    let tos = Port::from_network_order(tos as u16);
+    let route_fields = Tuple::new(
         packet.src,
         packet.src_port,
         packet.dst,
         tos,
         packet.protocol,
     );
-    hash::tuple_hash(&way, secret)
+    hash::tuple_hash(&route_fields, secret)
 }
 
 #[cfg(test)]
@@ -122,62 +140,100 @@ mod tests {
     const MAC: u64 = 0x0201_0000_0065;
 
     #[test]
-    fn what_was_found_leads_there_for_a_tick_and_until_the_network_changes() {
-        let hop = Hop::new(MAC, 7, 1500, tag(100, 3)).expect("it fits");
-        assert_eq!(hop.leads(tag(100, 3), 7, 1500), Some(MAC));
-        assert_eq!(hop.leads(tag(101, 3), 7, 40), None, "a tick later");
-        assert_eq!(hop.leads(tag(100, 4), 7, 40), None, "after a change");
-        assert_eq!(hop.leads(tag(100, 3), 7, 1501), None, "too long");
-        assert_eq!(hop.leads(tag(100, 3), 8, 40), None, "by another interface");
-        assert_eq!(Hop::default().leads(tag(0, 0), 0, 0), None, "nothing");
-        assert_eq!(Hop::new(MAC, 1 << 16, 1500, 1), None);
+    fn cached_next_hop_is_valid_for_one_tick_and_until_the_network_changes() {
+        let hop =
+            CachedNextHop::new(MAC, 7, 1500, cache_generation(100, 3)).expect("the ifindex fits");
+        assert_eq!(
+            hop.mac_if_valid(cache_generation(100, 3), 7, 1500),
+            Some(MAC)
+        );
+        assert_eq!(
+            hop.mac_if_valid(cache_generation(101, 3), 7, 40),
+            None,
+            "a tick later"
+        );
+        assert_eq!(
+            hop.mac_if_valid(cache_generation(100, 4), 7, 40),
+            None,
+            "after a change"
+        );
+        assert_eq!(
+            hop.mac_if_valid(cache_generation(100, 3), 7, 1501),
+            None,
+            "too long"
+        );
+        assert_eq!(
+            hop.mac_if_valid(cache_generation(100, 3), 8, 40),
+            None,
+            "another interface"
+        );
+        assert_eq!(
+            CachedNextHop::default().mac_if_valid(cache_generation(0, 0), 0, 0),
+            None,
+            "empty entry"
+        );
+        assert_eq!(CachedNextHop::new(MAC, 1 << 16, 1500, 1), None);
     }
 
     #[test]
-    fn a_clients_way_is_nobody_elses_and_parts_of_two_are_nobodys() {
-        let hop = |mac| Hop::new(mac, 7, 1500, tag(100, 3)).expect("it fits");
+    fn client_next_hop_matches_only_its_own_client_and_torn_entries_match_none() {
+        let hop = |mac| {
+            CachedNextHop::new(mac, 7, 1500, cache_generation(100, 3)).expect("the ifindex fits")
+        };
         let key = |client: Ipv4Addr| {
             let [vip, client] = [Ipv4Addr::new(192, 168, 56, 11), client].map(Addr::from);
-            client_key(
+            client_route_key(
                 &Tuple::new(vip, Port::new(80), client, Port::new(9), 6),
                 0,
                 7,
             )
         };
         let [first, second] = [1, 2].map(|last| key(Ipv4Addr::new(192, 168, 56, last)));
-        let (one, other) = (
-            ClientHop::new(first, hop(MAC)),
-            ClientHop::new(second, hop(MAC + 1)),
+        let (first_entry, second_entry) = (
+            ClientNextHop::new(first, hop(MAC)),
+            ClientNextHop::new(second, hop(MAC + 1)),
         );
-        let leads = |it: ClientHop, key| it.leads(key, tag(100, 3), 7, 1500);
-        assert_eq!((leads(one, first), leads(one, second)), (Some(MAC), None));
-        assert_eq!(leads(ClientHop::default(), first), None);
-        let [mac, _] = other.hop.0;
-        let [_, whole] = one.hop.0;
+        let lookup =
+            |entry: ClientNextHop, key| entry.mac_if_valid(key, cache_generation(100, 3), 7, 1500);
+        assert_eq!(
+            (lookup(first_entry, first), lookup(first_entry, second)),
+            (Some(MAC), None)
+        );
+        assert_eq!(lookup(ClientNextHop::default(), first), None);
+        let [mac, _] = second_entry.next_hop.0;
+        let [_, word1] = first_entry.next_hop.0;
         let mixed = [
-            ClientHop {
-                check: other.check,
-                ..one
+            ClientNextHop {
+                checksum: second_entry.checksum,
+                ..first_entry
             },
-            ClientHop {
-                hop: Hop([mac, whole]),
-                ..one
+            ClientNextHop {
+                next_hop: CachedNextHop([mac, word1]),
+                ..first_entry
             },
         ];
         for mixed in mixed {
-            assert_eq!((leads(mixed, first), leads(mixed, second)), (None, None));
+            assert_eq!((lookup(mixed, first), lookup(mixed, second)), (None, None));
         }
     }
 
     #[test]
-    fn half_of_a_change_leads_nowhere() {
-        let old = Hop::new(MAC, 7, 1500, tag(100, 3)).expect("it fits");
+    fn half_written_next_hop_entry_is_rejected() {
+        let old =
+            CachedNextHop::new(MAC, 7, 1500, cache_generation(100, 3)).expect("the ifindex fits");
         for (now, epoch) in [(101, 3), (100, 4), (160, 3), (99, 5)] {
-            let new = Hop::new(MAC + 1, 7, 1500, tag(now, epoch)).expect("it fits");
-            let mixed = [Hop([old.0[0], new.0[1]]), Hop([new.0[0], old.0[1]])];
+            let new = CachedNextHop::new(MAC + 1, 7, 1500, cache_generation(now, epoch))
+                .expect("the ifindex fits");
+            let mixed = [
+                CachedNextHop([old.0[0], new.0[1]]),
+                CachedNextHop([new.0[0], old.0[1]]),
+            ];
             for mixed in mixed {
-                assert_eq!(mixed.leads(tag(now, epoch), 7, 40), None);
-                assert_eq!(mixed.leads(tag(100, 3), 7, 40), None);
+                assert_eq!(
+                    mixed.mac_if_valid(cache_generation(now, epoch), 7, 40),
+                    None
+                );
+                assert_eq!(mixed.mac_if_valid(cache_generation(100, 3), 7, 40), None);
             }
         }
     }

@@ -1,136 +1,155 @@
-//! Flows that go past the host's stack: their packets leave as the stack has sent one of them a moment
-//! ago.
+//! Offloaded flows, which bypass the host's network stack. Their packets are redirected using the
+//! interface and MAC addresses that the stack chose for a recent packet of the same flow.
 
-use crate::bits::Bits;
+use crate::bits::BitField;
 
-/// Entry of map `OFFLOADS` (index: [`crate::hash::reduce`] of its key), four words: how packets of a flow
-/// left, in one direction.
+/// The cached egress path of one direction of a flow that may bypass the host's stack. It is an
+/// entry of the `OFFLOADS` map (index: [`crate::hash::reduce_to_range`] of the flow's key), four
+/// words.
 ///
-/// All CPUs write it, each its words one after the other: whoever reads words of two of them finds
-/// a check that is of neither.
+/// All CPUs write the map without locking, one word at a time. The fourth word is a checksum that
+/// identifies the flow and detects a mix of two writes.
 #[repr(C, align(32))]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Offload {
+pub struct OffloadEntry {
     words: [u64; 3],
-    check: u64,
+    checksum: u64,
 }
 
-/// How a packet left.
+/// The egress interface, MAC addresses and length with which the host's stack sent a packet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Exit {
-    /// By which interface.
+pub struct EgressPath {
+    /// Index of the egress interface.
     pub ifindex: u32,
-    /// The link address that it went to, see [`crate::device::word`].
-    pub to: u64,
-    /// The link address that it came from.
-    pub from: u64,
-    /// Its length behind the link header, or that of its longest part where several were put together.
+    /// The destination MAC address, packed by [`crate::device::pack_mac`].
+    pub dst_mac: u64,
+    /// The source MAC address, packed into a `u64` with the first byte lowest.
+    pub src_mac: u64,
+    /// The packet's length without the link-layer header. For a GSO packet, the length of its
+    /// longest segment.
     pub len: u32,
 }
 
-/// What follows from a packet that the stack has sent.
+/// The actions to take after observing a packet that the host's stack has sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Learned {
-    /// What its flow's entry becomes, if that changes.
-    pub entry: Option<Offload>,
-    /// Whether the agent is to admit the flow.
-    pub asks: bool,
+pub struct OffloadUpdate {
+    /// The flow's new offload entry, or `None` if the stored entry stays unchanged.
+    pub new_entry: Option<OffloadEntry>,
+    /// Whether to ask the agent to approve offloading this flow.
+    pub request_approval: bool,
 }
 
-/// Entries of map `OFFLOADS`: 2 MiB.
+/// Number of entries in the `OFFLOADS` map, which takes 2 MiB.
 pub const LEN: usize = 1 << 16;
 
-/// Packets of a flow within a tick, after which it is worth the agent's while.
-const BUSY: u64 = 16;
+/// Number of packets within one tick (about a second) at which a flow is busy enough to ask the
+/// agent to offload it.
+const BUSY_FLOW_PACKETS: u64 = 16;
 
-impl Offload {
-    const MAC: Bits = Bits::first(48);
-    // Of the first word.
-    const PACKET_LEN: Bits = Self::MAC.next(16);
-    // Of the second one.
-    const COUNT: Bits = Self::MAC.next(15);
-    const ADMITTED: Bits = Self::COUNT.next(1);
-    // Of the third one.
-    const IFINDEX: Bits = Bits::first(32);
-    const TAG: Bits = Self::IFINDEX.next(32);
+impl OffloadEntry {
+    const MAC: BitField = BitField::lowest(48);
+    // Fields of word 0.
+    const PACKET_LEN: BitField = Self::MAC.next_field(16);
+    // Fields of word 1.
+    const PACKET_COUNT: BitField = Self::MAC.next_field(15);
+    const APPROVED: BitField = Self::PACKET_COUNT.next_field(1);
+    // Fields of word 2.
+    const IFINDEX: BitField = BitField::lowest(32);
+    const GENERATION: BitField = Self::IFINDEX.next_field(32);
 
     #[inline(always)]
     const fn new(key: u64, words: [u64; 3]) -> Self {
         let [a, b, c] = words;
-        let check = key ^ a ^ b.rotate_left(21) ^ c.rotate_left(42);
-        Self { words, check }
+        let checksum = key ^ a ^ b.rotate_left(21) ^ c.rotate_left(42);
+        Self { words, checksum }
     }
 
-    /// The flow with this `key` may go past the stack, once a packet tells how.
-    pub const fn admitted(key: u64) -> Self {
-        Self::new(key, [0, Self::ADMITTED.put(0, 1), 0])
+    /// Creates an entry that approves offloading for the flow with this `key`. The egress path is
+    /// learned from the flow's next packet.
+    pub const fn new_approved(key: u64) -> Self {
+        Self::new(key, [0, Self::APPROVED.with_value(0, 1), 0])
     }
 
-    /// Its words, in the order of the map.
+    /// Returns the entry's four words in the order in which the map stores them.
     pub const fn words(self) -> [u64; 4] {
         let [a, b, c] = self.words;
-        [a, b, c, self.check]
+        [a, b, c, self.checksum]
     }
 
-    /// Whether it says anything of the flow with this `key`.
+    /// Returns whether the entry is intact and belongs to the flow with this `key`.
     #[inline(always)]
-    pub const fn is_of(self, key: u64) -> bool {
-        Self::new(key, self.words).check == self.check
+    pub const fn belongs_to_flow(self, key: u64) -> bool {
+        Self::new(key, self.words).checksum == self.checksum
     }
 
-    /// How a packet of `len` bytes of that flow leaves, where one as long did under the very `tag`
-    /// (see [`crate::hop::tag`]).
+    /// Returns the egress path for a packet of `len` bytes in the flow `key`. Returns `None` unless
+    /// the flow is approved and the stack has sent a packet at least as long in this `generation`
+    /// (see [`crate::next_hop::cache_generation`]).
     #[inline(always)]
-    pub const fn exit(self, key: u64, tag: u32, len: u32) -> Option<Exit> {
+    pub const fn egress_path_if_valid(
+        self,
+        key: u64,
+        generation: u32,
+        len: u32,
+    ) -> Option<EgressPath> {
         let [a, b, c] = self.words;
         let fits = len as u64 <= Self::PACKET_LEN.get(a);
-        let now = Self::TAG.get(c) as u32 == tag && Self::IFINDEX.get(c) != 0;
-        if !(now && fits && Self::ADMITTED.any(b) && self.is_of(key)) {
+        let is_current = Self::GENERATION.get(c) as u32 == generation && Self::IFINDEX.get(c) != 0;
+        if !(is_current && fits && Self::APPROVED.is_nonzero(b) && self.belongs_to_flow(key)) {
             return None;
         }
-        Some(Exit {
+        Some(EgressPath {
             ifindex: Self::IFINDEX.get(c) as u32,
-            to: Self::MAC.get(a),
-            from: Self::MAC.get(b),
+            dst_mac: Self::MAC.get(a),
+            src_mac: Self::MAC.get(b),
             len,
         })
     }
 
-    /// What follows from a packet of that flow which the stack has sent. One that is not `free` needs
-    /// to be admitted by the agent.
+    /// Learns the egress path of the flow `key` from a packet that the stack has sent, and returns
+    /// the resulting update. Unless `preapproved` is set, the agent must approve the flow before it
+    /// is offloaded.
     #[inline(always)]
-    pub const fn learn(self, key: u64, tag: u32, seen: &Exit, free: bool) -> Learned {
+    pub const fn learn_egress_path(
+        self,
+        key: u64,
+        generation: u32,
+        observed: &EgressPath,
+        preapproved: bool,
+    ) -> OffloadUpdate {
         let [a, b, c] = self.words;
-        let known = self.is_of(key);
-        let now = known && Self::TAG.get(c) as u32 == tag;
-        let admitted = free || known && Self::ADMITTED.any(b);
-        let (count, longest) = match now {
-            true => (Self::COUNT.get(b), Self::PACKET_LEN.get(a)),
+        let is_same_flow = self.belongs_to_flow(key);
+        let is_current = is_same_flow && Self::GENERATION.get(c) as u32 == generation;
+        let approved = preapproved || is_same_flow && Self::APPROVED.is_nonzero(b);
+        let (count, longest) = match is_current {
+            true => (Self::PACKET_COUNT.get(b), Self::PACKET_LEN.get(a)),
             false => (0, 0),
         };
-        let len = seen.len as u64;
-        let same = Self::IFINDEX.get(c) == seen.ifindex as u64;
-        if now && same && admitted && len <= longest || len > Self::PACKET_LEN.max() {
-            return Learned {
-                entry: None,
-                asks: false,
+        let len = observed.len as u64;
+        let is_same_interface = Self::IFINDEX.get(c) == observed.ifindex as u64;
+        if is_current && is_same_interface && approved && len <= longest
+            || len > Self::PACKET_LEN.max_value()
+        {
+            return OffloadUpdate {
+                new_entry: None,
+                request_approval: false,
             };
         }
-        let count = if count < Self::COUNT.max() {
+        let count = if count < Self::PACKET_COUNT.max_value() {
             count + 1
         } else {
             count
         };
         let longest = if len > longest { len } else { longest };
-        let second = Self::COUNT.put(seen.from, count);
+        let word1 = Self::PACKET_COUNT.with_value(observed.src_mac, count);
         let words = [
-            Self::PACKET_LEN.put(seen.to, longest),
-            Self::ADMITTED.put(second, admitted as u64),
-            Self::TAG.put(seen.ifindex as u64, tag as u64),
+            Self::PACKET_LEN.with_value(observed.dst_mac, longest),
+            Self::APPROVED.with_value(word1, approved as u64),
+            Self::GENERATION.with_value(observed.ifindex as u64, generation as u64),
         ];
-        Learned {
-            entry: Some(Self::new(key, words)),
-            asks: !admitted && count == BUSY,
+        OffloadUpdate {
+            new_entry: Some(Self::new(key, words)),
+            request_approval: !approved && count == BUSY_FLOW_PACKETS,
         }
     }
 }
@@ -140,75 +159,121 @@ mod tests {
     use super::*;
 
     const KEY: u64 = 0x0123_4567_89ab_cdef;
-    const SEEN: Exit = Exit {
+    const OBSERVED_PATH: EgressPath = EgressPath {
         ifindex: 7,
-        to: 0x0201_0000_0065,
-        from: 0x0201_0000_0066,
+        dst_mac: 0x0201_0000_0065,
+        src_mac: 0x0201_0000_0066,
         len: 1500,
     };
 
     #[test]
-    fn packets_leave_as_one_did_a_moment_ago_if_they_are_no_longer() {
-        let learned = Offload::default().learn(KEY, 9, &SEEN, true);
-        let entry = learned.entry.expect("the first one tells");
-        assert!(!learned.asks);
-        assert_eq!(entry.exit(KEY, 9, 1500), Some(SEEN));
-        assert_eq!(entry.exit(KEY, 9, 1501), None, "longer");
-        assert_eq!(entry.exit(KEY, 10, 40), None, "a tick later");
-        assert_eq!(entry.exit(KEY + 1, 9, 40), None, "of another flow");
-        assert_eq!(Offload::default().exit(0, 0, 0), None, "nothing");
-        let short = Exit { len: 40, ..SEEN };
-        assert_eq!(entry.learn(KEY, 9, &short, true).entry, None);
-        let later = entry.learn(KEY, 10, &short, true).entry;
-        assert_eq!(later.and_then(|it| it.exit(KEY, 10, 41)), None);
+    fn learned_egress_path_applies_only_to_the_same_flow_and_tick_and_up_to_the_learned_length() {
+        let update = OffloadEntry::default().learn_egress_path(KEY, 9, &OBSERVED_PATH, true);
+        let entry = update.new_entry.expect("the first packet creates an entry");
+        assert!(!update.request_approval);
+        assert_eq!(
+            entry.egress_path_if_valid(KEY, 9, 1500),
+            Some(OBSERVED_PATH)
+        );
+        assert_eq!(entry.egress_path_if_valid(KEY, 9, 1501), None, "longer");
+        assert_eq!(
+            entry.egress_path_if_valid(KEY, 10, 40),
+            None,
+            "a tick later"
+        );
+        assert_eq!(
+            entry.egress_path_if_valid(KEY + 1, 9, 40),
+            None,
+            "another flow"
+        );
+        assert_eq!(
+            OffloadEntry::default().egress_path_if_valid(0, 0, 0),
+            None,
+            "empty entry"
+        );
+        let short = EgressPath {
+            len: 40,
+            ..OBSERVED_PATH
+        };
+        assert_eq!(
+            entry.learn_egress_path(KEY, 9, &short, true).new_entry,
+            None
+        );
+        let later = entry.learn_egress_path(KEY, 10, &short, true).new_entry;
+        assert_eq!(
+            later.and_then(|entry| entry.egress_path_if_valid(KEY, 10, 41)),
+            None
+        );
     }
 
     #[test]
-    fn a_busy_flow_is_admitted_once_and_an_idle_one_never() {
-        let mut entry = Offload::default();
-        let mut asked = 0;
-        for tag in 0..40 {
-            for _ in 0..BUSY - 1 {
-                let learned = entry.learn(KEY, tag, &SEEN, false);
-                entry = learned.entry.expect("it is counted");
-                asked += u32::from(learned.asks);
+    fn only_busy_flows_request_offload_approval_and_only_once() {
+        let mut entry = OffloadEntry::default();
+        let mut requests = 0;
+        for generation in 0..40 {
+            for _ in 0..BUSY_FLOW_PACKETS - 1 {
+                let update = entry.learn_egress_path(KEY, generation, &OBSERVED_PATH, false);
+                entry = update.new_entry.expect("the packet is counted");
+                requests += u32::from(update.request_approval);
             }
         }
-        assert_eq!(asked, 0);
-        assert!(entry.learn(KEY, 39, &SEEN, false).asks);
-        assert_eq!(entry.exit(KEY, 39, 40), None);
-        let admitted = Offload::admitted(KEY);
-        assert_eq!(admitted.exit(KEY, 0, 0), None, "no packet has told how");
-        let next = admitted.learn(KEY, 40, &SEEN, false);
-        assert!(!next.asks);
-        let entry = next.entry.expect("it tells how");
-        assert_eq!(entry.exit(KEY, 40, 1500), Some(SEEN));
-        assert!(entry.learn(KEY, 41, &SEEN, false).entry.is_some());
+        assert_eq!(requests, 0);
+        assert!(
+            entry
+                .learn_egress_path(KEY, 39, &OBSERVED_PATH, false)
+                .request_approval
+        );
+        assert_eq!(entry.egress_path_if_valid(KEY, 39, 40), None);
+        let approved = OffloadEntry::new_approved(KEY);
+        assert_eq!(
+            approved.egress_path_if_valid(KEY, 0, 0),
+            None,
+            "no egress path learned yet"
+        );
+        let next = approved.learn_egress_path(KEY, 40, &OBSERVED_PATH, false);
+        assert!(!next.request_approval);
+        let entry = next.new_entry.expect("the egress path is learned");
+        assert_eq!(
+            entry.egress_path_if_valid(KEY, 40, 1500),
+            Some(OBSERVED_PATH)
+        );
+        assert!(
+            entry
+                .learn_egress_path(KEY, 41, &OBSERVED_PATH, false)
+                .new_entry
+                .is_some()
+        );
     }
 
     #[test]
-    fn parts_of_two_entries_say_nothing() {
+    fn offload_entry_mixed_from_two_writes_matches_neither_flow() {
         let entry = |key, ifindex| {
-            let seen = Exit { ifindex, ..SEEN };
-            let learned = Offload::default().learn(key, 9, &seen, true);
-            learned.entry.expect("the first one tells").words()
+            let observed = EgressPath {
+                ifindex,
+                ..OBSERVED_PATH
+            };
+            let update = OffloadEntry::default().learn_egress_path(key, 9, &observed, true);
+            update
+                .new_entry
+                .expect("the first packet creates an entry")
+                .words()
         };
-        let (one, other) = (entry(KEY, 7), entry(KEY + 1, 8));
-        for taken in 1..15_u32 {
-            let part = |n: usize| {
-                if taken >> n & 1 == 1 {
-                    one[n]
+        let (first, second) = (entry(KEY, 7), entry(KEY + 1, 8));
+        for word_mask in 1..15_u32 {
+            let pick_word = |n: usize| {
+                if word_mask >> n & 1 == 1 {
+                    first[n]
                 } else {
-                    other[n]
+                    second[n]
                 }
             };
-            let mixed = Offload {
-                words: [part(0), part(1), part(2)],
-                check: part(3),
+            let mixed = OffloadEntry {
+                words: [pick_word(0), pick_word(1), pick_word(2)],
+                checksum: pick_word(3),
             };
-            if mixed.words() != one && mixed.words() != other {
-                assert!(!mixed.is_of(KEY) || mixed.words[..] == one[..3]);
-                assert!(!mixed.is_of(KEY + 1) || mixed.words[..] == other[..3]);
+            if mixed.words() != first && mixed.words() != second {
+                assert!(!mixed.belongs_to_flow(KEY) || mixed.words[..] == first[..3]);
+                assert!(!mixed.belongs_to_flow(KEY + 1) || mixed.words[..] == second[..3]);
             }
         }
     }

@@ -1,18 +1,18 @@
-//! Round trips: packets of a node's own by which it finds out whether clients' packets reach the
-//! backends behind a VIP and come back, firewall and all.
+//! Path probes: synthetic client packets that a node injects to check that traffic to a VIP reaches
+//! the backends and that replies come back, including through any firewall.
 
 use crate::Port;
 
-/// The client's ports in all of them are from 1 to this one, which are nobody's: replies to them end
-/// where they would leave for the client.
+/// Path probes use client ports from 1 up to this value, which real clients do not use. Replies to
+/// those ports are intercepted just before they would leave the node.
 pub const LAST_PORT: u16 = 9;
 
-/// Their EtherType on the way out (IEEE 802's for experiments). TC egress has such frames come in by
-/// the interface that they were to leave by.
+/// The EtherType with which the agent sends path probes (IEEE 802 local experimental). TC egress
+/// redirects such frames to the ingress of the same interface.
 pub const ETHER_TYPE: u16 = 0x88b5;
 
-/// Whether a client's port is that of a trip.
+/// Returns whether a client port is one of those reserved for path probes.
 #[inline(always)]
-pub const fn has(port: Port) -> bool {
+pub const fn is_probe_port(port: Port) -> bool {
     port.get().wrapping_sub(1) < LAST_PORT
 }

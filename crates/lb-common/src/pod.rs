@@ -1,16 +1,17 @@
 //! Marks the map types as plain old data for aya.
 
 use crate::{
-    Addr, AddressUse, Affinity, Backend, Claim, ClaimCount, Client, Device, Direct, Entry,
-    Frontend, Hop, HostFlow, NodePortUse, Peer, Primary, Slot, SlotTable, Socket, Stats, Trace,
-    Tuple, VerdictCount,
+    Addr, AddressRoles, Affinity, ArpNdpCounters, Backend, CachedNextHop, Claim, Device, Frontend,
+    FrontendValue, HostFlow, NodePortState, PodIpConnection, ServiceClient, Slot, SlotTable,
+    SocketKey, SocketTranslation, StatelessRevNat, Stats, Trace, Tuple, VerdictCount,
 };
 
 macro_rules! pod {
     ($($ty:ty),* $(,)?) => {
         $(
-            // SAFETY: `repr(C)` or `repr(transparent)` over integers; any bit pattern is
-            // valid, and padding is an explicit field that the constructors zero.
+            // SAFETY: each type is `repr(C)` or `repr(transparent)` and contains only integers. Any
+            // bit pattern is valid, and padding is an explicit field that the constructors set to
+            // zero.
             unsafe impl aya::Pod for $ty {}
         )*
     };
@@ -18,24 +19,24 @@ macro_rules! pod {
 
 pod!(
     Addr,
-    AddressUse,
+    AddressRoles,
     Affinity,
     Backend,
     Claim,
-    ClaimCount,
-    Client,
+    ArpNdpCounters,
+    ServiceClient,
     Device,
-    Direct,
-    Entry,
+    PodIpConnection,
+    FrontendValue,
     Frontend,
-    Hop,
+    CachedNextHop,
     HostFlow,
-    NodePortUse,
-    Peer,
-    Primary,
+    NodePortState,
+    SocketTranslation,
+    StatelessRevNat,
     Slot,
     SlotTable,
-    Socket,
+    SocketKey,
     Stats,
     Trace,
     Tuple,

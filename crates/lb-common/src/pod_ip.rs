@@ -1,57 +1,59 @@
-//! Connections to local backends that come by no frontend.
+//! Tracks connections that go directly to a local backend's own IP address instead of to a VIP.
+//! Their replies must not be reverse-NATed.
 
 use crate::{
     FlowState,
-    flow::{HALF_CLOSED, is_past, tcp_flag},
+    flow::{HALF_CLOSED_TIMEOUT, has_expired, tcp_flag},
 };
 
-/// Value of map `DIRECT` (key: the backend's packet as [`crate::Tuple`]), 8 bytes: a TCP
-/// connection as far as its client's packets tell of it.
+/// State of a TCP connection to a local backend's own IP address, derived from the client's packets
+/// only. It is the value of the `DIRECT` map (key: the reply's [`crate::Tuple`]), 8 bytes.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Direct {
-    /// The last tick in which it counts, as in [`crate::Flow`].
+pub struct PodIpConnection {
+    /// The last clock tick (about a second) in which the entry is valid, as in [`crate::Flow`].
     pub expires: u32,
-    /// What has been seen of it.
+    /// The connection's TCP state.
     pub state: FlowState,
     pad: [u8; 3],
 }
 
-impl Direct {
-    /// The connection after a packet with `tcp_flags` from its client in tick `now`.
+impl PodIpConnection {
+    /// Returns the updated entry after the client has sent a packet with `tcp_flags` in tick `now`.
     #[inline(always)]
     #[must_use]
-    pub const fn after_client(self, tcp_flags: u8, now: u32) -> Self {
-        // By the ports of one that is over another begins; where the backend opens it, the client
-        // answers that.
-        let begins = tcp_flags & tcp_flag::SYN != 0;
-        let before = if begins && self.state.is_closing() {
+    pub const fn after_client_packet(self, tcp_flags: u8, now: u32) -> Self {
+        // A SYN on the tuple of a closing connection starts a new one. If the backend opens the
+        // connection, the client's SYN-ACK has the same effect.
+        let has_syn = tcp_flags & tcp_flag::SYN != 0;
+        let before = if has_syn && self.state.is_closing() {
             FlowState::NEW
         } else {
             self.state
         };
-        let state = before.after_client_alone(tcp_flags);
-        let silence = if state.is_closing() && !state.is_reset() {
-            HALF_CLOSED
+        let state = before.after_client_packet_one_way(tcp_flags);
+        let timeout = if state.is_closing() && !state.is_reset() {
+            HALF_CLOSED_TIMEOUT
         } else {
             state.timeout(true)
         };
         Self {
-            expires: now.wrapping_add(silence),
+            expires: now.wrapping_add(timeout),
             state,
             pad: [0; 3],
         }
     }
 
-    /// Whether nothing has changed, which need not be stored.
+    /// Returns whether expiry and state are both equal, in which case the map need not be updated.
     #[inline(always)]
-    pub const fn is_same(self, other: Self) -> bool {
+    pub const fn has_same_state_and_expiry(self, other: Self) -> bool {
         self.expires == other.expires && self.state.0 == other.state.0
     }
 
-    /// Whether it has been silent in tick `now` for longer than its state allows.
+    /// Returns whether, at tick `now`, the connection has been idle for longer than the timeout of
+    /// its state.
     pub const fn is_expired(&self, now: u32) -> bool {
-        is_past(self.expires, now)
+        has_expired(self.expires, now)
     }
 }
 
@@ -60,19 +62,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_that_ended_is_over_soon_and_another_may_begin() {
-        let open = Direct::default().after_client(tcp_flag::SYN, 100);
+    fn closed_connection_expires_early_and_a_syn_starts_a_new_one() {
+        let open = PodIpConnection::default().after_client_packet(tcp_flag::SYN, 100);
         assert!(!open.is_expired(160) && open.is_expired(161));
-        let open = open.after_client(tcp_flag::ACK, 100);
+        let open = open.after_client_packet(tcp_flag::ACK, 100);
         assert!(!open.is_expired(100 + 86_400));
-        let over = open.after_client(tcp_flag::FIN | tcp_flag::ACK, 200);
-        let over = over.after_client(tcp_flag::ACK, 200);
-        assert!(!over.is_expired(3800) && over.is_expired(3801));
-        let answered = over.after_client(tcp_flag::SYN | tcp_flag::ACK, 210);
+        let closing = open.after_client_packet(tcp_flag::FIN | tcp_flag::ACK, 200);
+        let closing = closing.after_client_packet(tcp_flag::ACK, 200);
+        assert!(!closing.is_expired(3800) && closing.is_expired(3801));
+        let answered = closing.after_client_packet(tcp_flag::SYN | tcp_flag::ACK, 210);
         assert!(!answered.is_expired(210 + 86_400), "the backend opened it");
-        let again = over.after_client(tcp_flag::SYN, 210);
-        assert_eq!(again, Direct::default().after_client(tcp_flag::SYN, 210));
-        let reset = open.after_client(tcp_flag::RST, 200);
+        let reopened = closing.after_client_packet(tcp_flag::SYN, 210);
+        assert_eq!(
+            reopened,
+            PodIpConnection::default().after_client_packet(tcp_flag::SYN, 210)
+        );
+        let reset = open.after_client_packet(tcp_flag::RST, 200);
         assert!(reset.is_expired(211));
     }
 }

@@ -1,30 +1,35 @@
-//! What tells replies that have no record from those that may have one, at the cost of a byte.
+//! The reply filter: one byte per hash value tells whether a backend's reply may have a flow entry,
+//! so that most replies skip the table lookups.
 
-/// Bytes in the one value of map `EXCEPTIONS`, each for all replies with the same [`place`]: 0
-/// where none of them has a record in map `REPLIES` or `DIRECT`, else the round in which one was
-/// noted last (map `ROUND`).
+/// Size in bytes of the reply filter, the single value of the `EXCEPTIONS` map.
 ///
-/// The agent begins a round, looks at all records a moment later, and clears the bytes of
-/// earlier rounds that no record needs.
+/// Each byte covers all replies with the same [`byte_index`]. It is 0 if none of them has an entry
+/// in the `REPLIES` or `DIRECT` map. Otherwise it holds the garbage collection epoch (map `ROUND`)
+/// in which such an entry was last created.
+///
+/// To collect garbage, the agent starts a new epoch, waits briefly, scans all entries, and clears
+/// the bytes of earlier epochs that no entry needs.
 pub const LEN: usize = 1 << 16;
 
-/// The byte of a reply by the [`crate::hash::tuple_hash`] of its tuple.
+/// Returns the index of a reply's byte in the filter, given the [`crate::hash::tuple_hash`] of the
+/// reply's tuple.
 #[inline(always)]
-pub const fn place(hash: u64) -> usize {
-    // The upper half says which slot a tuple falls on, where it is a client's.
+pub const fn byte_index(hash: u64) -> usize {
+    // Use the low bits, because the upper half of the hash selects the slot for client tuples.
     (hash as usize) & (LEN - 1)
 }
 
-/// What a byte says of a round, of which the lowest eight bits count: never 0.
+/// Returns the filter byte that marks an entry as created in the garbage collection epoch `epoch`.
+/// The result is never 0.
 #[inline(always)]
-pub const fn noted(round: u8) -> u8 {
-    round | 1
+pub const fn epoch_stamp(epoch: u8) -> u8 {
+    epoch | 1
 }
 
-/// The round after `round`.
+/// Returns the garbage collection epoch that follows `epoch`.
 #[inline(always)]
-pub const fn next(round: u8) -> u8 {
-    noted(round).wrapping_add(2)
+pub const fn next_epoch(epoch: u8) -> u8 {
+    epoch_stamp(epoch).wrapping_add(2)
 }
 
 #[cfg(test)]
@@ -32,13 +37,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rounds_differ_from_those_before_and_from_none() {
-        let mut round = 0;
+    fn each_epoch_stamp_is_nonzero_and_differs_from_the_previous_one() {
+        let mut epoch = 0;
         for _ in 0..1000 {
-            let after = next(round);
-            assert_ne!(noted(after), noted(round));
-            assert_ne!(noted(after), 0);
-            round = after;
+            let after = next_epoch(epoch);
+            assert_ne!(epoch_stamp(after), epoch_stamp(epoch));
+            assert_ne!(epoch_stamp(after), 0);
+            epoch = after;
         }
     }
 }

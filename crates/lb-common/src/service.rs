@@ -1,18 +1,18 @@
-//! Frontends, slot tables and slots: how a VIP:port finds its backends.
+//! Frontends and slot tables: the map types that lead from a VIP and port to a service's backends.
 
-use crate::{Addr, BackendId, Port, bits::Bits, config::MAX_SERVICES};
+use crate::{Addr, BackendId, Port, bits::BitField, config::MAX_SERVICES};
 
-/// Key of maps `FRONTENDS` and `INTERNAL`: the address, port and protocol that clients
-/// speak to, 20 bytes.
+/// The address, port and protocol that clients connect to: the key of the `FRONTENDS` and
+/// `INTERNAL` maps, 20 bytes.
 ///
-/// The value in `FRONTENDS`, for packets that come in, is an [`Entry`]; in `INTERNAL`, for
-/// the node's own sockets, the service's index alone.
+/// `FRONTENDS` serves incoming packets and holds a [`FrontendValue`]. `INTERNAL` serves the node's
+/// own sockets and holds only the service's index.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Frontend {
     /// The virtual IP.
     pub addr: Addr,
-    /// The port.
+    /// The port that clients connect to.
     pub port: Port,
     /// IANA protocol number, see [`crate::Protocol`].
     pub protocol: u8,
@@ -20,7 +20,7 @@ pub struct Frontend {
 }
 
 impl Frontend {
-    /// A frontend with its padding zeroed, as a map key needs it.
+    /// Creates a frontend with zeroed padding, as required for a map key.
     #[inline(always)]
     pub const fn new(addr: Addr, port: Port, protocol: u8) -> Self {
         Self {
@@ -32,163 +32,177 @@ impl Frontend {
     }
 }
 
-/// Value of map `FRONTENDS`, one word: the index of a service in `SERVICES`, fixed while the
-/// frontend exists, and what is to be known of the frontend.
+/// Value of the `FRONTENDS` map, one word: the frontend's flags and its service's index in the
+/// `SERVICES` map. The index does not change while the frontend exists.
 #[repr(transparent)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Entry(pub u32);
+pub struct FrontendValue(pub u32);
 
-impl Entry {
-    const SERVICE: Bits = Bits::first(29);
-    /// Its address is also the source of `nat` flows or of the host's connections.
-    const SOURCE: Bits = Self::SERVICE.next(1);
-    /// Each of its flows is recorded, since it is not what replies are restored to.
-    const RECORDED: Bits = Self::SOURCE.next(1);
-    /// Only clients in map `SOURCES` may use it.
-    const GUARDED: Bits = Self::RECORDED.next(1);
+impl FrontendValue {
+    const SERVICE: BitField = BitField::lowest(29);
+    /// Flag: the frontend's address is also the source address of SNAT flows or of the host's own
+    /// connections.
+    const RECEIVES_REPLIES: BitField = Self::SERVICE.next_field(1);
+    /// Flag: every flow to this frontend needs a flow entry, because stateless reverse NAT does not
+    /// map replies to this frontend.
+    const NEEDS_FLOW_ENTRIES: BitField = Self::RECEIVES_REPLIES.next_field(1);
+    /// Flag: only clients within the service's source ranges (map `SOURCES`) may use this frontend.
+    const HAS_SOURCE_RANGES: BitField = Self::NEEDS_FLOW_ENTRIES.next_field(1);
 
-    /// The way of who came by no frontend: flows by it have records, and count for no service.
-    pub const NONE: Self = Self(Self::SERVICE.max() as u32).recorded(true);
+    /// Placeholder for flows that go to a backend's own IP address instead of a frontend. They
+    /// always have flow entries and are not counted for any service.
+    pub const NONE: Self = Self(Self::SERVICE.max_value() as u32).with_flow_entries(true);
 
-    /// The way to the service with this index.
+    /// Creates the value for a frontend of the service with index `service`.
     #[inline(always)]
-    pub const fn new(service: u32, guarded: bool) -> Self {
-        Self(service).with(Self::GUARDED, guarded)
+    pub const fn new(service: u32, has_source_ranges: bool) -> Self {
+        Self(service).with_flag(Self::HAS_SOURCE_RANGES, has_source_ranges)
     }
 
     #[inline(always)]
-    const fn with(self, part: Bits, set: bool) -> Self {
-        Self(part.put(self.0 as u64, set as u64) as u32)
+    const fn with_flag(self, flag: BitField, set: bool) -> Self {
+        Self(flag.with_value(self.0 as u64, set as u64) as u32)
     }
 
-    /// The same, with or without a record of each flow.
+    /// Returns a copy with the flag set or cleared that makes every flow to the frontend need a
+    /// flow entry.
     #[inline(always)]
     #[must_use]
-    pub const fn recorded(self, recorded: bool) -> Self {
-        self.with(Self::RECORDED, recorded)
+    pub const fn with_flow_entries(self, needed: bool) -> Self {
+        self.with_flag(Self::NEEDS_FLOW_ENTRIES, needed)
     }
 
-    /// Index of the service.
+    /// Returns the index of the frontend's service.
     #[inline(always)]
     pub const fn service(self) -> u32 {
         Self::SERVICE.get(self.0 as u64) as u32
     }
 
-    /// Whether each of its flows is recorded, with its reply.
+    /// Returns whether every flow to this frontend needs a flow entry and a reply entry.
     #[inline(always)]
-    pub const fn is_recorded(self) -> bool {
-        Self::RECORDED.any(self.0 as u64)
+    pub const fn needs_flow_entries(self) -> bool {
+        Self::NEEDS_FLOW_ENTRIES.is_nonzero(self.0 as u64)
     }
 
-    /// Sets whether packets to the frontend may be replies, to a `nat` flow or to the host.
+    /// Returns a copy with the flag set or cleared that says packets to this frontend may be
+    /// replies, either to a SNAT flow or to one of the host's own connections.
     #[inline(always)]
     #[must_use]
-    pub const fn source(self, source: bool) -> Self {
-        self.with(Self::SOURCE, source)
+    pub const fn with_receives_replies(self, receives_replies: bool) -> Self {
+        self.with_flag(Self::RECEIVES_REPLIES, receives_replies)
     }
 
-    /// Whether all clients may use it, and no packets to it are replies: the service is all that
-    /// needs to be known.
+    /// Returns whether the frontend has no source ranges and receives no replies, so that packets
+    /// to it can go to the service without further checks.
     #[inline(always)]
-    pub const fn is_plain(self) -> bool {
-        !self.is_guarded() && !Self::SOURCE.any(self.0 as u64)
+    pub const fn needs_no_extra_checks(self) -> bool {
+        !self.has_source_ranges() && !Self::RECEIVES_REPLIES.is_nonzero(self.0 as u64)
     }
 
-    /// Whether only certain clients may use it.
+    /// Returns whether access is restricted by `loadBalancerSourceRanges`.
     #[inline(always)]
-    pub const fn is_guarded(self) -> bool {
-        Self::GUARDED.any(self.0 as u64)
+    pub const fn has_source_ranges(self) -> bool {
+        Self::HAS_SOURCE_RANGES.is_nonzero(self.0 as u64)
     }
 }
 
-/// A client of a service, 20 bytes: key of map `AFFINITY`, and behind a prefix length of
-/// map `SOURCES`, where the prefix is the service's 32 bits and those of the network.
+/// A service index and a client address, 20 bytes. It is the key of the `AFFINITY` map. It is also
+/// the key data of the LPM trie `SOURCES`, where a prefix covers the 32 bits of the service index
+/// followed by the client network.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Client {
+pub struct ServiceClient {
     /// The service's index.
     pub service: u32,
     /// The client's address.
     pub addr: Addr,
 }
 
-impl Client {
-    /// Bits of a key of map `SOURCES` that names one client of one service.
-    pub const BITS: u32 = 32 + 128;
-    /// Bits before those of an IPv4 network: the service's, and the mapped prefix.
-    pub const V4_BITS: u32 = 32 + 96;
-    /// Bits before those of an IPv6 network.
-    pub const V6_BITS: u32 = 32;
+impl ServiceClient {
+    /// Prefix length of a key in the source range trie (`SOURCES`) that matches exactly one client
+    /// of one service.
+    pub const FULL_PREFIX_LEN: u32 = 32 + 128;
+    /// Number of key bits that precede an IPv4 prefix in the source range trie: the service index
+    /// and the IPv4-mapped prefix.
+    pub const V4_PREFIX_OFFSET: u32 = 32 + 96;
+    /// Number of key bits that precede an IPv6 prefix in the source range trie: the service index.
+    pub const V6_PREFIX_OFFSET: u32 = 32;
 }
 
-/// Value of map `AFFINITY`: where a client's next flow goes, one word.
+/// A client's session affinity: the backend for its next flow and an expiry time. It is the value
+/// of the `AFFINITY` map, one word.
 #[repr(transparent)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Affinity(pub u64);
 
 impl Affinity {
-    const BACKEND: Bits = Bits::first(32);
-    /// The last [`crate::flow::tick`] that counts.
-    const EXPIRES: Bits = Self::BACKEND.next(32);
+    const BACKEND: BitField = BitField::lowest(32);
+    /// The last tick in which the affinity is valid, see [`crate::flow::ns_to_ticks`].
+    const EXPIRES: BitField = Self::BACKEND.next_field(32);
 
-    /// To `backend` until `expires`.
+    /// Creates an affinity to `backend` that is valid up to and including tick `expires`.
     #[inline(always)]
     pub const fn new(backend: BackendId, expires: u32) -> Self {
-        Self(Self::EXPIRES.put(backend.0 as u64, expires as u64))
+        Self(Self::EXPIRES.with_value(backend.0 as u64, expires as u64))
     }
 
-    /// The backend.
+    /// Returns the backend that the client's new flows should go to.
     #[inline(always)]
     pub const fn backend(self) -> BackendId {
         BackendId(Self::BACKEND.get(self.0) as u32)
     }
 
-    /// Whether it counts no more in tick `now`.
+    /// Returns whether the affinity has expired at tick `now`.
     #[inline(always)]
     pub const fn is_expired(self, now: u32) -> bool {
         (Self::EXPIRES.get(self.0) as u32).wrapping_sub(now) > u32::MAX / 2
     }
 }
 
-/// Value of map `ADDRESSES` (key: [`Addr`]): what an address means to the program, a bit set.
+/// Flags for the roles that an IP address has in the datapath: the value of the `ADDRESSES` map
+/// (key: [`Addr`]).
 ///
-/// A packet of the host's other traffic gets here only where `FILTER` does not know its address.
+/// Unrelated host traffic causes a lookup in this map only on a false positive of the address
+/// filter (map `FILTER`).
 #[repr(transparent)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct AddressUse(pub u32);
+pub struct AddressRoles(pub u32);
 
-impl AddressUse {
+impl AddressRoles {
     /// The address of at least one frontend.
     pub const VIP: Self = Self(1);
-    /// An address of the host itself: only the services' ports of it are taken.
+    /// An address of the host itself. Naru intercepts only the ports of services on it.
     pub const HOST: Self = Self(1 << 1);
-    /// The source of `nat` flows: replies come back to it.
+    /// A SNAT source address, to which the replies of `nat` flows return.
     pub const SNAT: Self = Self(1 << 2);
-    /// Backends in `local` mode have it: replies leave from it.
+    /// The address of a backend in `local` mode, which is the source of that backend's replies.
     pub const LOCAL_BACKEND: Self = Self(1 << 3);
-    /// An address of this node that nodes behind routers send packets to, see [`crate::tunnel`].
+    /// An address of this node that receives GUE packets from nodes on other subnets, see
+    /// [`crate::tunnel`].
     pub const TUNNEL: Self = Self(1 << 5);
-    /// The agent claims it on the LAN. The program does not read this: it is kept for
-    /// the next agent, which may have to go on without a valid source.
+    /// The agent announces the address on the LAN by ARP or NDP. The BPF program ignores this flag.
+    /// It is stored for the next agent process, which may have to start without a valid
+    /// configuration.
     pub const ANNOUNCED: Self = Self(1 << 16);
 
-    /// A VIP that answers pings: one of its services has a usable backend.
-    pub const PINGED: Self = Self(1 << 4);
+    /// A VIP that answers ICMP echo requests, because at least one of its services has a usable
+    /// backend.
+    pub const ANSWERS_PING: Self = Self(1 << 4);
 
-    /// Whether all bits of `other` are set.
+    /// Returns whether all flags of `other` are set.
     #[inline(always)]
     pub const fn contains(self, other: Self) -> bool {
         self.0 & other.0 == other.0
     }
 
-    /// The union of both.
+    /// Returns these flags with those of `other` added.
     #[inline(always)]
     #[must_use]
     pub const fn with(self, other: Self) -> Self {
         Self(self.0 | other.0)
     }
 
-    /// What is left without any of the bits of `other`.
+    /// Returns these flags with those of `other` removed.
     #[inline(always)]
     #[must_use]
     pub const fn without(self, other: Self) -> Self {
@@ -196,25 +210,26 @@ impl AddressUse {
     }
 }
 
-/// How a service picks a slot for a new flow. The numbers of those that go by a hash are odd.
+/// The load-balancing algorithm by which a service picks a slot for a new flow. Hash-based
+/// algorithms have odd discriminants.
 #[repr(u8)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Algorithm {
-    /// Slots in turn, by a counter that all CPUs share: exact order.
+    /// Picks slots in exact rotation, using a counter that all CPUs share.
     #[default]
     RoundRobin = 0,
-    /// Slots by a hash of the 5-tuple; the table is a Maglev table (NSDI'16).
+    /// Picks a slot by the hash of the 5-tuple, from a Maglev consistent-hashing table (NSDI'16).
     Maglev = 1,
 }
 
 impl Algorithm {
-    /// All of them, each at the place of its number.
+    /// All algorithms, indexed by their discriminants.
     pub const ALL: [Self; 2] = [Self::RoundRobin, Self::Maglev];
 
-    /// What to write where a name is none of theirs.
-    pub const REMEDY: &str = "write round-robin or maglev";
+    /// The hint shown to a user who has given an unknown algorithm name.
+    pub const UNKNOWN_NAME_HINT: &str = "write round-robin or maglev";
 
-    /// The name in flags, annotations and tables: `round-robin`, `maglev`.
+    /// Returns the name used in flags, annotations and CLI tables: `round-robin` or `maglev`.
     pub const fn name(self) -> &'static str {
         match self {
             Self::RoundRobin => "round-robin",
@@ -222,14 +237,17 @@ impl Algorithm {
         }
     }
 
-    /// The one with this name.
-    pub fn named(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|it| it.name() == name)
+    /// Returns the algorithm with this name, or `None` if the name is unknown.
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL
+            .into_iter()
+            .find(|algorithm| algorithm.name() == name)
     }
 
-    /// Whether each packet says which slot its flow is of: no flow needs a record then.
+    /// Returns whether the slot is computed from a hash of each packet, so that flows can be
+    /// forwarded without a flow entry.
     #[inline(always)]
-    pub const fn hashes(self) -> bool {
+    pub const fn is_hash_based(self) -> bool {
         self as u8 & 1 != 0
     }
 }
@@ -240,107 +258,114 @@ impl core::fmt::Display for Algorithm {
     }
 }
 
-/// Index in map `SERVICES` of the table for what a peer handed over to this node: only the
-/// backends on it are in there. What comes otherwise takes the table at `service` itself.
+/// Returns the index in the `SERVICES` map of a service's slot table for packets that another node
+/// has forwarded here by DSR. That table contains only local backends. All other packets use the
+/// table at index `service`.
 #[inline(always)]
-pub const fn handover_table(service: u32) -> u32 {
+pub const fn dsr_table_index(service: u32) -> u32 {
     service + MAX_SERVICES as u32
 }
 
-/// Index in map `SERVICES` of the Maglev table that a service had before, for as long as flows
-/// without a record may be of that time.
+/// Returns the index in the `SERVICES` map of a service's previous Maglev table. That table is kept
+/// while stateless flows that started under it may still exist.
 #[inline(always)]
-pub const fn former_table(service: u32) -> u32 {
+pub const fn previous_table_index(service: u32) -> u32 {
     service + 2 * MAX_SERVICES as u32
 }
 
-/// Entry of map `SERVICES` (index: the service's, or [`handover_table`] of it): where a
-/// service's slots are.
+/// Describes a service's backend lookup table: its range in the `SLOTS` map and its algorithm. It
+/// is an entry of the `SERVICES` map (index: the service's index, or its [`dsr_table_index`]).
 ///
-/// One word, so that one store switches a service to another table as a whole.
-/// A length of zero means that no backend is usable.
+/// The descriptor is one word, so a single store switches a service to another table atomically. A
+/// length of zero means that no backend is usable.
 #[repr(transparent)]
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SlotTable(pub u64);
 
 impl SlotTable {
-    const OFFSET: Bits = Bits::first(32);
-    const LEN: Bits = Self::OFFSET.next(24);
-    /// The lowest bit of the algorithm's number: [`Algorithm::hashes`].
-    const HASHES: Bits = Self::LEN.next(1);
-    /// Clients come back to their backend (map `AFFINITY`).
-    const AFFINE: Bits = Self::HASHES.next(1);
-    /// The other bits of the algorithm's number.
-    const ALGORITHM: Bits = Self::AFFINE.next(6);
+    const OFFSET: BitField = BitField::lowest(32);
+    const LEN: BitField = Self::OFFSET.next_field(24);
+    /// The lowest bit of the algorithm's discriminant, see [`Algorithm::is_hash_based`].
+    const HASH_BASED: BitField = Self::LEN.next_field(1);
+    /// Flag: the service has session affinity (map `AFFINITY`).
+    const AFFINITY: BitField = Self::HASH_BASED.next_field(1);
+    /// The remaining bits of the algorithm's discriminant.
+    const ALGORITHM: BitField = Self::AFFINITY.next_field(6);
 
-    /// The most slots that a table may have.
-    pub const MAX_LEN: u32 = Self::LEN.max() as u32;
+    /// The maximum number of slots in one table.
+    pub const MAX_LEN: u32 = Self::LEN.max_value() as u32;
 
-    /// A table of `len` slots (at most [`Self::MAX_LEN`]) from slot `offset` on.
+    /// Creates the descriptor of a table of `len` slots (at most [`Self::MAX_LEN`]) that starts at
+    /// `offset` in the `SLOTS` map.
     #[inline(always)]
     pub const fn new(offset: u32, len: u32, algorithm: Algorithm) -> Self {
         debug_assert!(len <= Self::MAX_LEN);
         let number = algorithm as u64;
-        let word = Self::LEN.put(offset as u64, len as u64);
-        let word = Self::HASHES.put(word, number);
-        Self(Self::ALGORITHM.put(word, number >> 1))
+        let word = Self::LEN.with_value(offset as u64, len as u64);
+        let word = Self::HASH_BASED.with_value(word, number);
+        Self(Self::ALGORITHM.with_value(word, number >> 1))
     }
 
-    /// The same, with or without session affinity.
+    /// Returns a copy with session affinity enabled or disabled.
     #[inline(always)]
     #[must_use]
-    pub const fn affine(self, affine: bool) -> Self {
-        Self(Self::AFFINE.put(self.0, affine as u64))
+    pub const fn with_affinity(self, enabled: bool) -> Self {
+        Self(Self::AFFINITY.with_value(self.0, enabled as u64))
     }
 
-    /// Whether a client's next flow goes where its last one went.
+    /// Returns whether the service has session affinity, so that a client's new flows go to the
+    /// backend of its previous flow.
     #[inline(always)]
-    pub const fn is_affine(self) -> bool {
-        Self::AFFINE.any(self.0)
+    pub const fn has_affinity(self) -> bool {
+        Self::AFFINITY.is_nonzero(self.0)
     }
 
-    /// Index of the first slot in map `SLOTS`.
+    /// Returns the index of the table's first slot in the `SLOTS` map.
     #[inline(always)]
     pub const fn offset(self) -> u32 {
         Self::OFFSET.get(self.0) as u32
     }
 
-    /// Number of slots.
+    /// Returns the number of slots in the table.
     #[inline(always)]
     pub const fn len(self) -> u32 {
         Self::LEN.get(self.0) as u32
     }
 
-    /// Whether no backend is usable.
+    /// Returns whether the table has no slots, which means that no backend is usable.
     #[inline(always)]
     pub const fn is_empty(self) -> bool {
         self.len() == 0
     }
 
-    /// An empty table of a service whose backends are all elsewhere, though flows may not go there:
-    /// who tries again may reach another node.
+    /// Creates an empty table for a service that has backends only on other nodes and may not
+    /// forward to them. New flows are dropped instead of rejected, because a retry may reach
+    /// another node.
     #[inline(always)]
     #[must_use]
-    pub const fn elsewhere(algorithm: Algorithm) -> Self {
+    pub const fn empty_with_remote_backends(algorithm: Algorithm) -> Self {
         Self::new(1, 0, algorithm)
     }
 
-    /// Whether it is one.
+    /// Returns whether the table is empty because the service has backends only on other nodes and
+    /// may not forward to them.
     #[inline(always)]
-    pub const fn is_elsewhere(self) -> bool {
+    pub const fn has_only_remote_backends(self) -> bool {
         self.is_empty() && self.offset() != 0
     }
 
-    /// Whether each packet says which slot its flow is of, see [`Algorithm::hashes`].
+    /// Returns whether the slot is computed from a hash of each packet, see
+    /// [`Algorithm::is_hash_based`].
     #[inline(always)]
-    pub const fn hashes(self) -> bool {
-        Self::HASHES.any(self.0)
+    pub const fn is_hash_based(self) -> bool {
+        Self::HASH_BASED.is_nonzero(self.0)
     }
 
-    /// How a slot is picked; of a later version's algorithm, in turn.
+    /// Returns the table's load-balancing algorithm. An unknown algorithm, written by a newer
+    /// version, is treated as round robin.
     #[inline(always)]
     pub const fn algorithm(self) -> Algorithm {
-        let number = (Self::ALGORITHM.get(self.0) << 1 | self.hashes() as u64) as usize;
+        let number = (Self::ALGORITHM.get(self.0) << 1 | self.is_hash_based() as u64) as usize;
         if number < Algorithm::ALL.len() {
             Algorithm::ALL[number]
         } else {
@@ -366,39 +391,51 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_table_says_reads_back_whatever_the_algorithm() {
+    fn slot_table_fields_round_trip_for_every_algorithm() {
         for (number, algorithm) in Algorithm::ALL.into_iter().enumerate() {
             assert_eq!(
-                (algorithm as usize, Algorithm::named(algorithm.name())),
+                (algorithm as usize, Algorithm::from_name(algorithm.name())),
                 (number, Some(algorithm))
             );
-            for affine in [false, true] {
-                let table = SlotTable::new(u32::MAX, SlotTable::MAX_LEN, algorithm).affine(affine);
+            for affinity in [false, true] {
+                let table =
+                    SlotTable::new(u32::MAX, SlotTable::MAX_LEN, algorithm).with_affinity(affinity);
                 assert_eq!(
                     (table.offset(), table.len()),
                     (u32::MAX, SlotTable::MAX_LEN)
                 );
-                assert_eq!((table.algorithm(), table.is_affine()), (algorithm, affine));
-                assert_eq!(table.hashes(), algorithm.hashes());
+                assert_eq!(
+                    (table.algorithm(), table.has_affinity()),
+                    (algorithm, affinity)
+                );
+                assert_eq!(table.is_hash_based(), algorithm.is_hash_based());
             }
         }
-        // As pinned maps have them since their format 10.
-        let maglev = SlotTable::new(7, 5, Algorithm::Maglev).affine(true);
+        // This bit layout is stored in pinned maps of ABI version 10 and must not change.
+        let maglev = SlotTable::new(7, 5, Algorithm::Maglev).with_affinity(true);
         assert_eq!(maglev.0, 3 << 56 | 5 << 32 | 7);
     }
 
     #[test]
-    fn what_an_entry_says_reads_back() {
-        let entry = Entry::new(MAX_SERVICES as u32, true);
+    fn frontend_value_fields_round_trip() {
+        let entry = FrontendValue::new(MAX_SERVICES as u32, true);
         assert_eq!(
-            (entry.service(), entry.is_guarded(), entry.is_recorded()),
+            (
+                entry.service(),
+                entry.has_source_ranges(),
+                entry.needs_flow_entries()
+            ),
             (MAX_SERVICES as u32, true, false)
         );
-        let entry = entry.recorded(true).source(true);
+        let entry = entry.with_flow_entries(true).with_receives_replies(true);
         assert_eq!(entry.0, 7 << 29 | MAX_SERVICES as u32);
         assert!(
-            !Entry::new(1, false).source(true).is_plain()
-                && Entry::new(1, false).recorded(true).is_plain()
+            !FrontendValue::new(1, false)
+                .with_receives_replies(true)
+                .needs_no_extra_checks()
+                && FrontendValue::new(1, false)
+                    .with_flow_entries(true)
+                    .needs_no_extra_checks()
         );
     }
 }

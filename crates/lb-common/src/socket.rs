@@ -1,29 +1,31 @@
-//! Sockets of the node itself, whose calls are translated.
+//! Map types for socket-level load balancing, which translates the destination in the socket calls
+//! of the node's own processes.
 
 use crate::{Addr, BackendId, Port, addr::Family};
 
-/// Whom a UDP socket is connected to while its service has no backend: a port of the loopback
-/// where nobody listens, so that the kernel refuses each datagram, as kube-proxy has it.
+/// Returns the address that a UDP socket is connected to while its service has no backend. It is a
+/// closed loopback port, so the kernel rejects each datagram, which matches kube-proxy's behaviour.
 #[inline(always)]
-pub const fn nobody(family: Family) -> (Addr, Port) {
+pub const fn no_backend_destination(family: Family) -> (Addr, Port) {
     (Addr::loopback(family), Port::new(1))
 }
 
-/// Key of map `SOCKETS`: a socket and an address that it speaks to, 32 bytes.
+/// A socket and one of its remote addresses: the key of the `SOCKETS` map, 32 bytes.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Socket {
-    /// The kernel's number of the socket, never given twice (`SO_COOKIE`).
+pub struct SocketKey {
+    /// The socket's cookie (`SO_COOKIE`), a number that the kernel never reuses.
     pub cookie: u64,
-    /// The address: a backend's, or the frontend that the caller names.
+    /// The remote address: either a backend's, or that of the frontend that the application
+    /// specified.
     pub addr: Addr,
-    /// Its port.
+    /// The remote port, of either the backend or the frontend.
     pub port: Port,
     pad: [u16; 3],
 }
 
-impl Socket {
-    /// A key with its padding zeroed.
+impl SocketKey {
+    /// Creates a key with zeroed padding.
     #[inline(always)]
     pub const fn new(cookie: u64, addr: Addr, port: Port) -> Self {
         Self {
@@ -35,21 +37,22 @@ impl Socket {
     }
 }
 
-/// Value of map `SOCKETS`: the frontend that the caller named, and who serves it, 24 bytes.
+/// The frontend that an application specified in a socket call, and the backend chosen for it: the
+/// value of the `SOCKETS` map, 24 bytes.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Peer {
+pub struct SocketTranslation {
     /// The frontend's address.
     pub addr: Addr,
-    /// Its port.
+    /// The frontend's port.
     pub port: Port,
     pad: u16,
-    /// The backend.
+    /// The backend that the socket's destination was translated to.
     pub backend: BackendId,
 }
 
-impl Peer {
-    /// A value with its padding zeroed.
+impl SocketTranslation {
+    /// Creates a value with zeroed padding.
     #[inline(always)]
     pub const fn new(addr: Addr, port: Port, backend: BackendId) -> Self {
         Self {

@@ -1,7 +1,8 @@
-//! Counters, one copy a CPU; the reader adds them up.
+//! Per-CPU traffic counters. The reader sums the copies of all CPUs.
 
-/// Value of maps `SERVICE_STATS` (key: service index) and `BACKEND_STATS` (key:
-/// [`crate::BackendId::index`]), 40 bytes. Bytes count whole frames.
+/// Traffic counters of a service or backend, 40 bytes: the value of the maps `SERVICE_STATS` (key:
+/// service index) and `BACKEND_STATS` (key: [`crate::BackendId::index`]). Byte counts include the
+/// link-layer header.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
@@ -13,7 +14,7 @@ pub struct Stats {
     pub packets_out: u64,
     /// Bytes to clients.
     pub bytes_out: u64,
-    /// Flows begun.
+    /// Number of new flows.
     pub flows: u64,
 }
 
@@ -27,13 +28,14 @@ impl core::ops::AddAssign for Stats {
     }
 }
 
-/// Value of map `VERDICTS` (key: [`crate::Verdict::counter`]), 16 bytes.
+/// Packet and byte counters of one verdict at one hook: the value of the `VERDICTS` map (key:
+/// [`crate::Verdict::counter_index`]), 16 bytes.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct VerdictCount {
-    /// Packets that left the program this way.
+    /// Number of packets that received this verdict.
     pub packets: u64,
-    /// Their bytes, as they came in.
+    /// Total size of the packets that received this verdict, measured on arrival.
     pub bytes: u64,
 }
 

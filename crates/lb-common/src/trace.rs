@@ -1,27 +1,28 @@
-//! What the dry run of `naru explain` reports.
+//! The result of a dry run of the BPF program, as reported by `naru explain`.
 
 use crate::{BackendId, Tuple};
 
-/// Value of map `TRACE` (one entry), written by the dry-run twin alone, 144 bytes.
+/// The decisions that the dry-run program made for one packet: the single value of the `TRACE` map,
+/// 144 bytes. Only the dry-run program writes it.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Trace {
-    /// The packet as it came.
-    pub from: Tuple,
-    /// The packet as it would leave; all zero where it is not rewritten.
-    pub to: Tuple,
-    /// The packet that it would travel in to another node; all zero where it travels as it is.
+    /// The packet's tuple on arrival.
+    pub original: Tuple,
+    /// The packet's tuple after NAT. All zeros if the packet would not be rewritten.
+    pub translated: Tuple,
+    /// The tuple of the outer GUE header. All zeros if the packet would not be encapsulated.
     pub outer: Tuple,
-    /// The [`crate::Verdict`] as its number.
+    /// The [`crate::Verdict`], stored as its discriminant.
     pub verdict: u32,
-    /// Service index plus one; 0 where no frontend matched.
+    /// The service's index plus one, or 0 if no frontend matched.
     pub service: u32,
-    /// Slot within the service's table plus one; 0 where none was consulted.
+    /// The slot's index within the service's table plus one, or 0 if no slot was consulted.
     pub slot: u32,
-    /// The backend, if one was chosen.
+    /// The chosen backend, or `BackendId::NONE` if none was chosen.
     pub backend: BackendId,
-    /// 1 where an existing flow named the backend.
+    /// 1 if the backend came from an existing flow entry instead of a slot.
     pub from_flow: u32,
-    /// Interface index that the packet would leave by; 0 where the stack delivers.
-    pub egress: u32,
+    /// Index of the egress interface, or 0 if the packet would be passed to the host's stack.
+    pub egress_ifindex: u32,
 }

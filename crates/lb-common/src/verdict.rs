@@ -1,23 +1,23 @@
-//! Every way out of the kernel program, each with a counter. The list is the
-//! operator's documentation: each text says what happened and what to do.
+//! Verdicts: all possible outcomes of processing a packet, each with its own counter. The texts are
+//! operator documentation: each says what happened and what to do.
 
-/// Where a packet met the program.
+/// The kernel hook at which a BPF program processes a packet.
 #[repr(u8)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Hook {
-    /// XDP on an interface, for what comes in.
+    /// XDP, which sees incoming packets first.
     Xdp = 0,
-    /// TC ingress, for what XDP could not emit itself.
+    /// TC ingress, which handles the packets that XDP could not forward itself.
     TcIngress = 1,
-    /// TC egress, for the replies of local backends.
+    /// TC egress, which applies reverse NAT to the replies of local backends.
     TcEgress = 2,
 }
 
 impl Hook {
-    /// All hooks, in the order of their numbers.
+    /// All hooks, indexed by their discriminants.
     pub const ALL: [Self; 3] = [Self::Xdp, Self::TcIngress, Self::TcEgress];
 
-    /// The name in metrics and tables.
+    /// Returns the hook's name as used in metrics and CLI tables.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Xdp => "xdp",
@@ -27,21 +27,21 @@ impl Hook {
     }
 }
 
-/// What becomes of the packet, whatever the hook calls it.
+/// The action taken on a packet, independent of the hook's own return codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
-    /// Left to the stack.
+    /// The packet is passed to the host's network stack.
     Pass,
-    /// Rewritten and sent on its way.
+    /// The packet is rewritten and forwarded.
     Forward,
-    /// Answered by the program itself: RST, ICMP, ARP or neighbour discovery.
+    /// The BPF program answers the packet itself, with TCP RST, ICMP, ARP or NDP.
     Refuse,
-    /// Dropped.
+    /// The packet is dropped without an answer.
     Drop,
 }
 
 impl Fate {
-    /// The name in metrics.
+    /// Returns the name used as a label value in metrics.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Pass => "pass",
@@ -54,7 +54,8 @@ impl Fate {
 
 macro_rules! verdicts {
     ($($variant:ident = $name:literal, $fate:ident, $text:literal;)*) => {
-        /// A way out of the kernel program.
+        /// The outcome of processing a packet in the BPF program. Each verdict has a counter per
+        /// hook.
         #[repr(u8)]
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Verdict {
@@ -62,21 +63,23 @@ macro_rules! verdicts {
         }
 
         impl Verdict {
-            /// All verdicts, in the order of their numbers.
+            /// All verdicts, indexed by their discriminants.
             pub const ALL: &'static [Self] = &[$(Self::$variant,)*];
 
-            /// The name in metrics, tables and `naru explain`.
+            /// Returns the name used in metrics, CLI tables and `naru explain`.
             pub const fn name(self) -> &'static str {
                 match self { $(Self::$variant => $name,)* }
             }
 
-            /// What becomes of the packet.
+            /// Returns whether a packet with this verdict is passed, forwarded, answered or
+            /// dropped.
             #[inline(always)]
             pub const fn fate(self) -> Fate {
                 match self { $(Self::$variant => Fate::$fate,)* }
             }
 
-            /// What it means and what to do about it.
+            /// Returns the explanation for operators: what the verdict means and what to do about
+            /// it.
             pub const fn text(self) -> &'static str {
                 match self { $(Self::$variant => $text,)* }
             }
@@ -85,76 +88,79 @@ macro_rules! verdicts {
 }
 
 verdicts! {
-    NotOurs = "not_ours", Pass, "The packet concerns no service; the stack handles it. The host's ordinary traffic.";
-    NotIp = "not_ip", Pass, "Neither IPv4 nor IPv6, nor an ARP request for a claimed address; the stack handles it.";
-    Unparsed = "unparsed", Pass, "More headers than the program reads (over two VLAN tags, over four IPv6 extension headers or 256 bytes of them), or an IPv4 address in an IPv6 header; the stack handles it.";
-    Truncated = "truncated", Pass, "The frame ends before its network header does; left to the stack, which drops it. At a steady rate, a sender is broken.";
-    BadHeader = "bad_header", Pass, "A wrong version in the network header, or a header length below 20; left to the stack, which drops it. At a steady rate, a sender is broken.";
-    BadLength = "bad_length", Pass, "The network header claims more bytes than the frame has, or fewer than the header itself; left to the stack, which drops it. At a steady rate, a sender is broken.";
-    OtherHost = "other_host", Pass, "A frame for another machine's hardware address (a switch that floods, a promiscuous interface); the stack drops it.";
-    HostPort = "host_port", Pass, "To a VIP that is the host's own address, on a port of no service; the host handles it.";
-    TtlExpired = "ttl_expired", Pass, "TTL of 1 or less; left to the stack, which answers with ICMP time exceeded. Traceroute, or a routing loop.";
-    LeftToTc = "left_to_tc", Pass, "XDP could not emit it (no neighbour known yet, or a device without native XDP); the same code at TC ingress forwards it. With generic XDP this is every packet; with native XDP, only some at the start of traffic.";
+    NotOurs = "not_ours", Pass, "Ordinary host traffic that is not for any service. Passed to the kernel's network stack.";
+    NotIp = "not_ip", Pass, "The frame is not IPv4, IPv6 or an ARP request for an address that this node announces. Passed to the network stack.";
+    Unparsed = "unparsed", Pass, "The packet has more headers than Naru parses (over two VLAN tags, over four IPv6 extension headers or over 256 bytes of them), or an IPv4-mapped address in an IPv6 header. Passed to the network stack.";
+    Truncated = "truncated", Pass, "The frame is shorter than its IP header. Passed to the network stack, which drops it. A steady rate indicates a broken sender.";
+    BadHeader = "bad_header", Pass, "The IP header has a wrong version or a header length below 20 bytes. Passed to the network stack, which drops it. A steady rate indicates a broken sender.";
+    BadLength = "bad_length", Pass, "The length in the IP header is larger than the frame or smaller than the header itself. Passed to the network stack, which drops it. A steady rate indicates a broken sender.";
+    OtherHost = "other_host", Pass, "The frame is addressed to another machine's MAC address, as happens with a flooding switch or a promiscuous interface. The network stack drops it.";
+    HostPort = "host_port", Pass, "The VIP is also the host's own address, and no service uses the destination port. Passed to the network stack.";
+    TtlExpired = "ttl_expired", Pass, "The TTL is 1 or less. Passed to the network stack, which answers with ICMP time exceeded. The cause is traceroute or a routing loop.";
+    LeftToTc = "left_to_tc", Pass, "XDP could not send the packet, because the neighbour is not resolved yet or the interface has no native XDP. TC ingress forwards it instead. With generic XDP this applies to every packet; with native XDP, only to a few when traffic starts.";
     ForwardLocal = "forward_local", Forward, "Sent to a backend on this node.";
-    ForwardNat = "forward_nat", Forward, "Sent to a backend elsewhere, with a source address of this node.";
-    ForwardDsr = "forward_dsr", Forward, "Handed over unchanged to the node of its backend, which answers the client directly.";
-    Returned = "returned", Forward, "Part of a connection that began before the VIP moved to this node; handed over to the node that had the VIP then.";
+    ForwardNat = "forward_nat", Forward, "Sent to a backend on another machine, with SNAT to an address of this node.";
+    ForwardDsr = "forward_dsr", Forward, "Forwarded unchanged to the backend's node, which replies directly to the client (DSR).";
+    Returned = "returned", Forward, "The connection started before the VIP moved to this node. The packet is forwarded to the VIP's previous owner.";
     ReplyLocal = "reply_local", Forward, "A local backend's reply, sent to the client from the VIP.";
     ReplyNat = "reply_nat", Forward, "A remote backend's reply, sent to the client from the VIP.";
-    RefusedReset = "refused_reset", Refuse, "TCP refused with RST: no usable backend, or a connection that neither this node nor the VIP's previous node knows. Check the endpoints of the service (`naru backends`).";
-    RefusedUnreachable = "refused_unreachable", Refuse, "UDP or SCTP refused with ICMP port unreachable: no usable backend. Check the endpoints of the service (`naru backends`).";
-    EchoReply = "echo_reply", Refuse, "A ping of a VIP that has backends, answered. Also a backend's answer to this node's own test of the way there and back.";
-    ArpAnswered = "arp_answered", Refuse, "An ARP request for an address that is claimed on the interface, answered.";
-    NdpAnswered = "ndp_answered", Refuse, "A neighbour solicitation for an address that is claimed on the interface, answered.";
-    ClaimExpired = "claim_expired", Pass, "An ARP request or neighbour solicitation for a claimed address while the agent is stopped, dead or hung. This node does not answer. Check that the agent runs.";
+    RefusedReset = "refused_reset", Refuse, "A TCP packet was rejected with RST. Either the service has no usable backend, or neither this node nor the VIP's previous owner knows the connection. Check the service's endpoints (`naru backends`).";
+    RefusedUnreachable = "refused_unreachable", Refuse, "A UDP or SCTP packet was rejected with ICMP port unreachable, because the service has no usable backend. Check the service's endpoints (`naru backends`).";
+    EchoReply = "echo_reply", Refuse, "Naru answered a ping to a VIP that has backends. Also counts backends' replies to this node's own path probes.";
+    ArpAnswered = "arp_answered", Refuse, "Naru answered an ARP request for an address that it announces on the interface.";
+    NdpAnswered = "ndp_answered", Refuse, "Naru answered a neighbour solicitation for an address that it announces on the interface.";
+    ClaimExpired = "claim_expired", Pass, "An ARP request or neighbour solicitation for an announced address was not answered, because the agent has stopped, crashed or hung. Check that the agent is running.";
     ErrorLocal = "error_local", Forward, "An ICMP error about a reply, delivered to the backend on this node that sent the reply. Path MTU discovery needs these.";
     ErrorNat = "error_nat", Forward, "An ICMP error about a reply, forwarded to the backend on another node that sent the reply.";
-    ErrorDsr = "error_dsr", Forward, "An ICMP error about a reply, handed over to the node of the backend that sent the reply.";
-    ErrorReply = "error_reply", Forward, "An ICMP error about a client's packet, from a backend or a router on the way to it; sent to the client from the VIP.";
-    RefusalLimited = "refusal_limited", Drop, "A refusal above the rate limit: dropped without an answer. The cause is a flood of packets to a service without backends.";
-    RefusalSuppressed = "refusal_suppressed", Drop, "A packet that must not be answered: it is itself an RST or an ICMP error, a later fragment, comes from a multicast, broadcast or loopback source, or has more than 128 bytes of network headers.";
-    VipPort = "vip_port", Drop, "To a VIP, on a port that no service has. Check the port, or the service's ports.";
-    SourceDenied = "source_denied", Drop, "From an address outside the service's loadBalancerSourceRanges. Add the client's network there if it should have access.";
-    VipProtocol = "vip_protocol", Drop, "To a VIP by a protocol that is not balanced (GRE, for instance).";
-    VipEcho = "vip_echo", Drop, "A ping of a VIP none of whose services has a usable backend. Check the endpoints (`naru backends`).";
-    VipError = "vip_error", Drop, "An ICMP error to a VIP about an unknown flow: late, or forged.";
-    VipFragment = "vip_fragment", Drop, "A later fragment to a VIP whose first fragment was not seen, or not forwarded. Fragments arrived out of order; a smaller MTU at the sender avoids them.";
-    BadTcp = "bad_tcp", Drop, "To a VIP, with a TCP header length below 20 or beyond the packet's end. A broken sender, or a scan.";
-    BadUdp = "bad_udp", Drop, "To a VIP, with a UDP length below 8 or beyond the packet's end. A broken sender, or a scan.";
-    Short = "short", Drop, "To a VIP, ending within its transport header. A broken sender, or a scan.";
+    ErrorDsr = "error_dsr", Forward, "An ICMP error about a reply, forwarded by DSR to the node of the backend that sent the reply.";
+    ErrorReply = "error_reply", Forward, "An ICMP error about a client's packet, from the backend or a router on the path to it. Sent to the client from the VIP.";
+    RefusalLimited = "refusal_limited", Drop, "The packet would have been rejected with RST or ICMP, but the rate limit for rejections was exceeded. The cause is a flood of packets to a service without backends.";
+    RefusalSuppressed = "refusal_suppressed", Drop, "The packet would have been rejected, but must not be answered: it is an RST, an ICMP error or a non-first fragment, has a multicast, broadcast or loopback source, or has more than 128 bytes of IP headers.";
+    VipPort = "vip_port", Drop, "The packet is for a VIP, but no service uses its destination port. Check the client's destination port and the service's ports.";
+    SourceDenied = "source_denied", Drop, "The source address is outside the service's loadBalancerSourceRanges. Add the client's network there if it should have access.";
+    VipProtocol = "vip_protocol", Drop, "The packet is for a VIP, but Naru does not load-balance its protocol (GRE, for example).";
+    VipEcho = "vip_echo", Drop, "A ping to a VIP whose services have no usable backend. Check the endpoints (`naru backends`).";
+    VipError = "vip_error", Drop, "An ICMP error to a VIP refers to an unknown flow. It arrived late or was forged.";
+    VipFragment = "vip_fragment", Drop, "A non-first fragment to a VIP whose first fragment was not seen or not forwarded. The fragments arrived out of order; a smaller MTU at the sender avoids fragmentation.";
+    BadTcp = "bad_tcp", Drop, "A packet to a VIP has a TCP header length below 20 bytes or beyond the end of the packet. The cause is a broken sender or a scan.";
+    BadUdp = "bad_udp", Drop, "A packet to a VIP has a UDP length below 8 bytes or beyond the end of the packet. The cause is a broken sender or a scan.";
+    Short = "short", Drop, "A packet to a VIP has a truncated transport header. The cause is a broken sender or a scan.";
     NoRoute = "no_route", Drop, "This node has no route to the backend, or to the client of a reply. Check `ip route get`.";
-    ForwardingOff = "forwarding_off", Drop, "The kernel does not forward on the interface the packet came in by. Set sysctl net.ipv4.conf.INTERFACE.forwarding=1 (IPv6: net.ipv6.conf.all.forwarding=1).";
-    NoPeer = "no_peer", Drop, "The node of the backend does not answer ARP or neighbour discovery. Check that it is up, and on the LAN that its Node object names.";
-    NotHere = "not_here", Drop, "This node has no backend of the service that takes new flows, and other nodes have. Either the service has externalTrafficPolicy Local: send clients to a node with a backend. Or a peer handed the packet over: a few during changes are normal; at a steady rate, the nodes see different endpoints.";
+    ForwardingOff = "forwarding_off", Drop, "IP forwarding is disabled on the ingress interface. Set sysctl net.ipv4.conf.INTERFACE.forwarding=1 (IPv6: net.ipv6.conf.all.forwarding=1).";
+    NoPeer = "no_peer", Drop, "The backend's node does not answer ARP or neighbour discovery. Check that the node is up and on the LAN of the address in its Node object.";
+    NotHere = "not_here", Drop, "Only other nodes have backends of the service that accept new flows. If the service has externalTrafficPolicy Local, send clients to a node with a backend. Otherwise another node forwarded the packet here by DSR: a few such packets during endpoint changes are normal, but a steady rate means that the nodes see different endpoints.";
     NoDevice = "no_device", Drop, "The backend is reached through an interface that Naru is not attached to or that has no address. Add it with --interface.";
-    TooBig = "too_big", Refuse, "Larger than the MTU of the next hop; the sender was told by ICMP and sends smaller packets. A few for each new path are normal.";
-    Uncut = "uncut", Drop, "Larger than the MTU of the next hop, from a sender that expects routers to fragment. Naru leaves that to tunnels (VXLAN, Geneve). Raise the MTU of the egress interface.";
-    PortsExhausted = "ports_exhausted", Drop, "No free source port towards the backend. Too many connections from this node to one backend, or from one client to a backend here by several addresses.";
-    TupleClash = "tuple_clash", Drop, "Two CPUs handled the first packets of one flow, or a flood left no room for its replies. The client's retry is served.";
-    TableFull = "table_full", Drop, "The flow was not recorded, because other CPUs were recording flows at the same place. The client tries again. At a steady rate this is a defect: please report it.";
-    EmitFailed = "emit_failed", Drop, "A kernel helper failed to rewrite or send the packet. A defect: please report it.";
+    TooBig = "too_big", Refuse, "The packet exceeds the MTU of the next hop. Naru reported this to the sender by ICMP, so that it sends smaller packets. A few for each new path are normal.";
+    Uncut = "uncut", Drop, "The packet exceeds the MTU of the next hop, and its sender expects routers to fragment it (DF is not set). Naru leaves fragmentation to tunnel interfaces (VXLAN, Geneve). Raise the MTU of the egress interface.";
+    PortsExhausted = "ports_exhausted", Drop, "No source port is free for a connection to the backend. There are too many connections from this node to one backend, or from one client to a local backend through several addresses.";
+    TupleClash = "tuple_clash", Drop, "Two CPUs raced to create the same flow, or a flood left no space for the flow's reply entry. The client's retry will be served.";
+    TableFull = "table_full", Drop, "The flow entry could not be created, because other CPUs were inserting into the same buckets of the flow table. The client will retry. A steady rate indicates a bug: please report it.";
+    EmitFailed = "emit_failed", Drop, "A BPF helper failed to rewrite or send the packet. This is a bug: please report it.";
 }
 
 impl Verdict {
-    /// Number of verdicts.
+    /// Number of variants of `Verdict`.
     pub const COUNT: usize = Self::ALL.len();
-    /// Entries of map `VERDICTS`.
+    /// Number of counters in the `VERDICTS` map: one for each combination of verdict and hook.
     pub const COUNTERS: usize = Self::COUNT * Hook::ALL.len();
 
-    /// Index of the verdict's counter at `hook` in map `VERDICTS`.
+    /// Returns the index in the `VERDICTS` map of this verdict's counter at `hook`.
     #[inline(always)]
-    pub const fn counter(self, hook: Hook) -> u32 {
+    pub const fn counter_index(self, hook: Hook) -> u32 {
         hook as u32 * Self::COUNT as u32 + self as u32
     }
 
-    /// The verdict with this number.
+    /// Returns the verdict with this discriminant, or `None` if it is out of range.
     pub fn from_number(number: u32) -> Option<Self> {
         Self::ALL.get(usize::try_from(number).ok()?).copied()
     }
 
-    /// The verdict of this name.
+    /// Returns the verdict with this name, or `None` if the name is unknown.
     pub fn from_name(name: &str) -> Option<Self> {
-        Self::ALL.iter().copied().find(|it| it.name() == name)
+        Self::ALL
+            .iter()
+            .copied()
+            .find(|verdict| verdict.name() == name)
     }
 }
 

@@ -1,6 +1,6 @@
-//! What is wanted of routers: whom to speak BGP to, and which addresses to tell.
+//! The BGP configuration: the peers, and the addresses to advertise to them.
 //!
-//! The meaning of every field is MetalLB's of the same name, as in [`super::lan`].
+//! As in [`super::lan`], each field has the meaning of the corresponding MetalLB field.
 
 use std::{
     collections::BTreeSet,
@@ -12,129 +12,144 @@ use std::{
 use kube_core::Selector;
 use lb_common::{Algorithm, Mode};
 
-use super::{Desired, Frontend, Service, ServiceName};
+use super::{DesiredState, Frontend, Service, ServiceName};
 
-/// A router that some nodes speak BGP to (BGPPeer).
+/// A router that some nodes open a BGP session with (MetalLB's BGPPeer).
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Router {
-    /// Where it listens; the port alone counts where it is found by an interface.
+pub struct BgpPeerConfig {
+    /// The peer's address and port. Only the port is used if the peer is identified by `interface`.
     pub address: SocketAddr,
-    /// The interface with the router at its other end, where its address is not known.
+    /// The interface that leads to the peer, if its address is not configured (BGP unnumbered).
     pub interface: Option<String>,
-    /// Its autonomous system.
-    pub asn: Asn,
-    /// The one of the nodes.
+    /// The AS number that the peer must have.
+    pub asn: PeerAsn,
+    /// The AS number of the nodes.
     pub local_asn: u32,
-    /// The VRF that it is reached by; none: the main one.
+    /// The VRF that the peer is reached through. `None` means the default VRF.
     pub vrf: Option<String>,
-    /// The address that a node speaks from; none: that of the route.
-    pub source: Option<IpAddr>,
-    /// What a node calls itself; none: its IPv4 address.
-    pub id: Option<Ipv4Addr>,
-    /// How long the other side may be silent; zero: for ever.
+    /// The session's local address. `None` means the source address of the route to the peer.
+    pub source_address: Option<IpAddr>,
+    /// The node's BGP router ID. `None` means the node's IPv4 address.
+    pub router_id: Option<Ipv4Addr>,
+    /// The BGP hold time: how long the peer may be silent before the session is closed. Zero
+    /// disables the hold timer.
     pub hold_time: Duration,
-    /// How often a node says that it is there; none: three times in a hold time.
+    /// The interval between KEEPALIVE messages. `None` means a third of the hold time.
     pub keepalive: Option<Duration>,
-    /// How long after a failure it is tried again.
-    pub retry: Duration,
-    /// What both sides sign TCP segments with (RFC 2385).
+    /// The time to wait before reconnecting after a failure.
+    pub connect_retry: Duration,
+    /// The TCP MD5 signature key (RFC 2385).
     pub password: Option<Password>,
-    /// Whether it may be behind other routers.
+    /// Whether the peer may be more than one hop away (eBGP multihop).
     pub multihop: bool,
-    /// Whether it keeps routes while an agent restarts (RFC 4724).
-    pub restarts_gracefully: bool,
-    /// Whether routes of the session's own address family alone are told.
-    pub one_family: bool,
-    /// How quickly its death is noticed (BFDProfile); none: after the hold time.
-    pub detection: Option<Detection>,
-    /// The nodes that speak to it; none: all.
+    /// Whether graceful restart is enabled, so that the peer keeps the routes while an agent
+    /// restarts (RFC 4724).
+    pub graceful_restart: bool,
+    /// Whether only routes of the session's own address family are advertised.
+    pub session_family_only: bool,
+    /// The BFD settings for this peer. Without BFD, a failed peer is detected when the hold time
+    /// expires.
+    pub bfd: Option<BfdConfig>,
+    /// Selects the nodes that peer with this router. Empty means all nodes.
     pub node_selectors: Vec<Selector>,
 }
 
-impl Router {
-    /// Where it is, as people name it.
-    pub fn place(&self) -> String {
+impl BgpPeerConfig {
+    /// Returns the peer's interface name or, without one, its address, for logs and status output.
+    pub fn display_address(&self) -> String {
         let address = || self.address.to_string();
         self.interface.clone().unwrap_or_else(address)
     }
 
-    /// The device that all goes by; none: that of the route.
-    pub fn device(&self) -> Option<&String> {
+    /// Returns the device to bind the session's sockets to: the interface or the VRF. `None` leaves
+    /// the choice to the routing table.
+    pub fn bind_device(&self) -> Option<&String> {
         self.interface.as_ref().or(self.vrf.as_ref())
     }
 }
 
-/// How BFD is spoken.
+/// The parameters of a BFD session (MetalLB's BFDProfile).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Detection {
-    /// The least pause between packets that are sent.
-    pub transmit: Duration,
-    /// The same of those that come.
-    pub receive: Duration,
-    /// How many may be missing.
-    pub multiplier: u8,
-    /// Whether the router begins.
+pub struct BfdConfig {
+    /// The desired minimum interval between transmitted control packets.
+    pub min_tx_interval: Duration,
+    /// The required minimum interval between received control packets.
+    pub min_rx_interval: Duration,
+    /// The number of consecutive missed packets after which the session is declared down.
+    pub detect_multiplier: u8,
+    /// Whether the node waits for the peer to send the first packet.
     pub passive: bool,
-    /// What packets that come over several hops have at least.
+    /// The minimum TTL of packets that a multihop session accepts.
     pub minimum_ttl: u8,
 }
 
-/// Which autonomous system a router may be in.
+/// The AS number that a BGP peer must have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Asn {
-    /// This one.
+pub enum PeerAsn {
+    /// The peer must have exactly this AS number.
     Number(u32),
-    /// That of the nodes.
+    /// The peer must be in the nodes' AS (iBGP).
     Internal,
-    /// Any other.
+    /// The peer may be in any AS except the nodes' AS (eBGP).
     External,
 }
 
-/// Entries of a Maglev table, by how many services have one at most; beyond the last, there is no
-/// room for that.
-const TABLES: [(usize, u32); 2] = [(192, 4_093), (768, 1_021)];
+/// Maglev table sizes for services advertised by BGP, as (maximum number of services, slots per
+/// table). With more services than the last entry allows, the tables would not fit and Maglev is
+/// not made the default.
+const BGP_MAGLEV_TABLE_SIZES: [(usize, u32); 2] = [(192, 4_093), (768, 1_021)];
 
-impl Desired {
-    /// Has every node lead a connection to the same pod, where routers may send it by another node at
-    /// any time. What authors have chosen stays.
-    pub fn serve_alike(&mut self) {
-        if self.routers.is_empty() {
+impl DesiredState {
+    /// Makes DSR and Maglev the defaults for services advertised by BGP. ECMP may move a connection
+    /// to another node at any time, so every node must pick the same pod. Explicit settings are
+    /// kept.
+    pub fn apply_ecmp_defaults(&mut self) {
+        if self.bgp_peers.is_empty() {
             return;
         }
         let services = self.services.iter();
-        let told: BTreeSet<ServiceName> = services
-            .filter(|(_, it)| self.is_told(it))
+        let advertised: BTreeSet<ServiceName> = services
+            .filter(|(_, service)| self.is_advertised_by_bgp(service))
             .map(|(name, _)| name.clone())
             .collect();
-        let slots = TABLES.iter().find(|(most, _)| told.len() <= *most);
-        let wanted = |service: &Service| {
-            let mode = match service.chosen.mode {
-                true => service.elsewhere,
+        let table_size = BGP_MAGLEV_TABLE_SIZES
+            .iter()
+            .find(|(max_services, _)| advertised.len() <= *max_services);
+        let ecmp_settings = |service: &Service| {
+            let mode = match service.explicit.mode {
+                true => service.remote_mode,
                 false => Mode::Dsr,
             };
-            match slots.filter(|_| !service.chosen.algorithm) {
+            match table_size.filter(|_| !service.explicit.algorithm) {
                 Some((_, slots)) => (mode, Algorithm::Maglev, service.maglev_slots.min(*slots)),
                 None => (mode, service.algorithm, service.maglev_slots),
             }
         };
-        self.services.change(
-            |name, it| {
-                let now = (it.elsewhere, it.algorithm, it.maglev_slots);
-                told.contains(name) && wanted(it) != now
+        self.services.update_where(
+            |name, service| {
+                let current = (service.remote_mode, service.algorithm, service.maglev_slots);
+                advertised.contains(name) && ecmp_settings(service) != current
             },
-            |_, it| (it.elsewhere, it.algorithm, it.maglev_slots) = wanted(it),
+            |_, service| {
+                (service.remote_mode, service.algorithm, service.maglev_slots) =
+                    ecmp_settings(service)
+            },
         );
     }
 
-    /// Whether routers are told of an address of a service.
-    pub fn is_told(&self, service: &Service) -> bool {
+    /// Whether any frontend address of `service` is advertised by BGP.
+    pub fn is_advertised_by_bgp(&self, service: &Service) -> bool {
         let mut frontends = service.frontends.iter();
-        let is_told = |it: &Frontend| self.routes_of(it.addr.ip()).next().is_some();
-        !self.routers.is_empty() && frontends.any(is_told)
+        let is_advertised = |frontend: &Frontend| {
+            self.bgp_advertisements_for(frontend.addr.ip())
+                .next()
+                .is_some()
+        };
+        !self.bgp_peers.is_empty() && frontends.any(is_advertised)
     }
 }
 
-/// A password, which no log shows.
+/// A password whose `Debug` output is redacted, so that it never appears in logs.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Password(pub String);
 
@@ -144,71 +159,72 @@ impl fmt::Debug for Password {
     }
 }
 
-/// How addresses of some pools are told to routers (BGPAdvertisement).
+/// Configures how the addresses of some pools are advertised by BGP (MetalLB's BGPAdvertisement).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RouteAdvertisement {
-    /// The pools by name, selectors already resolved.
+pub struct BgpAdvertisementConfig {
+    /// The names of the pools that this advertisement covers, with pool selectors already resolved.
     pub pools: BTreeSet<String>,
-    /// Whether it is about addresses of no pool, too.
-    pub unpooled: bool,
-    /// The nodes that tell; none: all.
+    /// Whether this advertisement also covers addresses outside all pools.
+    pub includes_unpooled: bool,
+    /// Selects the nodes that advertise the routes. Empty means all nodes.
     pub node_selectors: Vec<Selector>,
-    /// The Services whose addresses it is about; none: all.
+    /// Selects the Services whose addresses are advertised. Empty means all Services.
     pub service_selectors: Vec<Selector>,
-    /// The routers by name; none: all.
-    pub routers: BTreeSet<String>,
-    /// Bits of the networks that are told, of IPv4 and of IPv6.
-    pub lengths: [u8; 2],
-    /// What is told beside them.
+    /// The names of the BGP peers to advertise to. Empty means all peers.
+    pub peers: BTreeSet<String>,
+    /// The prefix lengths of the advertised routes, as [IPv4, IPv6].
+    pub aggregation_lengths: [u8; 2],
+    /// The BGP path attributes of the advertised routes.
     pub attributes: RouteAttributes,
 }
 
-/// What is told of a route beside where it leads.
+/// The configurable BGP path attributes of a route.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RouteAttributes {
-    /// How much routers of the same autonomous system prefer it.
+    /// The LOCAL_PREF attribute, which is sent to iBGP peers.
     pub local_pref: Option<u32>,
-    /// How many more times the AS path has the nodes' ASN, so that other routes are preferred.
-    pub prepends: u8,
-    /// Marks that routers go by.
-    pub communities: BTreeSet<RouteCommunity>,
+    /// The number of extra copies of the nodes' ASN in the AS path, which make the route less
+    /// preferred.
+    pub as_path_prepends: u8,
+    /// The BGP communities attached to the route.
+    pub communities: BTreeSet<BgpCommunity>,
 }
 
-/// A mark of a route.
+/// A BGP community.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum RouteCommunity {
-    /// RFC 1997.
+pub enum BgpCommunity {
+    /// A 32-bit community (RFC 1997).
     Standard(u32),
-    /// RFC 8092.
+    /// A large community (RFC 8092).
     Large([u32; 3]),
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{super::Chosen, *};
+    use super::{super::ExplicitSettings, *};
 
-    fn router() -> Router {
-        Router {
+    fn bgp_peer() -> BgpPeerConfig {
+        BgpPeerConfig {
             interface: None,
             vrf: None,
             address: SocketAddr::from(([192, 168, 56, 1], 179)),
-            asn: Asn::External,
+            asn: PeerAsn::External,
             local_asn: 64_512,
-            source: None,
-            id: None,
+            source_address: None,
+            router_id: None,
             hold_time: Duration::from_secs(90),
             keepalive: None,
-            retry: Duration::from_secs(10),
+            connect_retry: Duration::from_secs(10),
             password: None,
             multihop: false,
-            restarts_gracefully: false,
-            one_family: false,
-            detection: None,
+            graceful_restart: false,
+            session_family_only: false,
+            bfd: None,
             node_selectors: Vec::new(),
         }
     }
 
-    fn told(services: u16, chosen: Chosen) -> Desired {
+    fn advertised_state(service_count: u16, explicit: ExplicitSettings) -> DesiredState {
         let service = |n: u16| {
             let frontend = Frontend {
                 addr: SocketAddr::from(([10, 99, 7, 0], 1 + n)),
@@ -216,47 +232,54 @@ mod tests {
             };
             let service = Service {
                 frontends: [frontend].into(),
-                chosen,
+                explicit,
                 ..Service::default()
             };
             (ServiceName(format!("test/{n}:port")), service)
         };
-        let unpooled = RouteAdvertisement {
-            unpooled: true,
-            ..RouteAdvertisement::default()
+        let unpooled = BgpAdvertisementConfig {
+            includes_unpooled: true,
+            ..BgpAdvertisementConfig::default()
         };
-        let mut desired = Desired {
-            services: (0..services).map(service).collect(),
-            routers: [("router".to_owned(), router())].into(),
-            routes: [("all".to_owned(), unpooled)].into(),
-            ..Desired::default()
+        let mut desired = DesiredState {
+            services: (0..service_count).map(service).collect(),
+            bgp_peers: [("router".to_owned(), bgp_peer())].into(),
+            bgp_advertisements: [("all".to_owned(), unpooled)].into(),
+            ..DesiredState::default()
         };
-        desired.serve_alike();
+        desired.apply_ecmp_defaults();
         desired
     }
 
-    fn first(desired: &Desired) -> (Mode, Algorithm, u32) {
+    fn first_service_settings(desired: &DesiredState) -> (Mode, Algorithm, u32) {
         let mut services = desired.services.values();
-        let it = services.next().expect("a service");
-        (it.elsewhere, it.algorithm, it.maglev_slots)
+        let service = services.next().expect("a service");
+        (service.remote_mode, service.algorithm, service.maglev_slots)
     }
 
     #[test]
-    fn all_nodes_serve_alike_what_routers_are_told_of() {
-        let nothing = Chosen::default();
+    fn bgp_services_default_to_dsr_and_maglev_unless_set_explicitly() {
+        let none_explicit = ExplicitSettings::default();
         let slots = |services| {
-            let (mode, algorithm, slots) = first(&told(services, nothing));
+            let (mode, algorithm, slots) =
+                first_service_settings(&advertised_state(services, none_explicit));
             assert_eq!(mode, Mode::Dsr);
             (algorithm == Algorithm::Maglev).then_some(slots)
         };
         let found = [1, 192, 193, 768, 769].map(slots);
-        let [large, small] = TABLES.map(|(_, slots)| Some(slots));
+        let [large, small] = BGP_MAGLEV_TABLE_SIZES.map(|(_, slots)| Some(slots));
         assert_eq!(found, [large, large, small, small, None]);
-        let all = Chosen {
+        let all_explicit = ExplicitSettings {
             algorithm: true,
             mode: true,
         };
-        assert_eq!(first(&told(1, all)).0, Mode::Nat);
-        assert_eq!(first(&told(1, all)).1, Algorithm::RoundRobin);
+        assert_eq!(
+            first_service_settings(&advertised_state(1, all_explicit)).0,
+            Mode::Nat
+        );
+        assert_eq!(
+            first_service_settings(&advertised_state(1, all_explicit)).1,
+            Algorithm::RoundRobin
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! What nodes learn from their network for pools whose addresses change.
+//! The IPv6 prefixes and DHCP leases that nodes learn from the network, for pools whose addresses
+//! change.
 
 use std::{
     collections::BTreeMap,
@@ -7,34 +8,34 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-/// IPv6 prefixes of 64 bits, by the name of the interface; the current one first.
-pub type Prefixes = BTreeMap<String, Vec<Ipv6Addr>>;
+/// The /64 IPv6 prefixes of each interface, by interface name. The current prefix comes first.
+pub type InterfacePrefixes = BTreeMap<String, Vec<Ipv6Addr>>;
 
-/// What routers and DHCP servers have said.
+/// The IPv6 prefixes advertised by routers, and the leases granted by DHCP servers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Learned {
-    /// The prefixes whose lifetime has not ended.
-    pub prefixes: Prefixes,
-    /// By DHCP client: its address, or why it has none.
+pub struct DynamicAddresses {
+    /// The IPv6 prefixes whose lifetime has not expired.
+    pub prefixes: InterfacePrefixes,
+    /// The leased address of each DHCP client, or the reason why it has none, by client name.
     pub leases: BTreeMap<String, Result<Ipv4Addr, String>>,
 }
 
-/// The first 64 bits of an IPv6 address.
-pub fn prefix_of(ip: IpAddr) -> Option<Ipv6Addr> {
+/// Returns the /64 prefix of an IPv6 address, or `None` for an IPv4 address.
+pub fn ipv6_prefix(ip: IpAddr) -> Option<Ipv6Addr> {
     match ip {
         IpAddr::V4(_) => None,
         IpAddr::V6(ip) => Some((ip.to_bits() >> 64 << 64).into()),
     }
 }
 
-/// Whether an address is only the last 64 bits of one, such as `::100`.
-pub fn is_suffix(ip: IpAddr) -> bool {
-    prefix_of(ip) == Some(Ipv6Addr::UNSPECIFIED)
+/// Whether `ip` is an IPv6 address whose first 64 bits are zero, such as `::100`.
+pub fn is_ipv6_suffix(ip: IpAddr) -> bool {
+    ipv6_prefix(ip) == Some(Ipv6Addr::UNSPECIFIED)
 }
 
-/// An IPv6 address with another prefix.
-pub fn with_prefix(ip: IpAddr, prefix: Ipv6Addr) -> IpAddr {
+/// Replaces the first 64 bits of an IPv6 address with `prefix`. Returns an IPv4 address unchanged.
+pub fn with_ipv6_prefix(ip: IpAddr, prefix: Ipv6Addr) -> IpAddr {
     match ip {
         IpAddr::V4(_) => ip,
         IpAddr::V6(ip) => (prefix | Ipv6Addr::from(ip.to_bits() << 64 >> 64)).into(),

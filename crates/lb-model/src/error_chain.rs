@@ -1,8 +1,8 @@
 //! Formats an error together with its sources, for the messages of lb-node and lb-source.
 
-/// An error and all its causes in one line, without repeating a cause that is already in
-/// its parent's text.
-pub fn causes(error: impl std::error::Error) -> String {
+/// Formats an error and its chain of causes as one line. A cause whose text is already included is
+/// skipped.
+pub fn format_error_chain(error: impl std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(cause) = source {

@@ -1,7 +1,7 @@
-//! What is wanted of the LAN: pools of addresses, who announces them, who may have one.
+//! Address pools, L2 advertisements, and the address requests of LoadBalancer Services.
 //!
-//! The meaning of every field is MetalLB's of the same name, so that its users find what
-//! they know.
+//! Each field has the meaning of the corresponding MetalLB field, so that MetalLB users find what
+//! they expect.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,38 +13,40 @@ use lb_common::{Family, Protocol};
 
 use super::{ServiceName, TrafficPolicy};
 
-/// Labels of an object.
+/// The labels of a Kubernetes object.
 pub type Labels = BTreeMap<String, String>;
 
 /// A machine that may announce addresses and run endpoints.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Node {
-    /// Its own addresses (`InternalIP`).
+    /// The node's `InternalIP` addresses.
     pub addresses: BTreeSet<IpAddr>,
-    /// Its labels.
+    /// The node's Kubernetes labels, which node selectors match against.
     pub labels: Labels,
-    /// Its condition NetworkUnavailable: it cannot announce.
+    /// Whether the node has the condition `NetworkUnavailable`. Such a node does not announce
+    /// addresses.
     pub network_unavailable: bool,
-    /// It is about to be removed: load balancers before the nodes are to send nothing more to it.
-    pub leaving: bool,
+    /// Whether the node is about to be removed, so that upstream load balancers should stop sending
+    /// to it.
+    pub is_being_removed: bool,
 }
 
-/// A range of addresses of one family, both ends included.
+/// An inclusive range of addresses of one family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AddressRange {
-    /// The first one.
+    /// The first address of the range.
     pub first: IpAddr,
-    /// The last one, not before the first.
+    /// The last address of the range. It is never less than `first`.
     pub last: IpAddr,
 }
 
 impl AddressRange {
-    /// Whether the address is one of them.
+    /// Whether `ip` is in the range.
     pub fn contains(&self, ip: IpAddr) -> bool {
         Family::of(self.first) == Family::of(ip) && self.first <= ip && ip <= self.last
     }
 
-    /// Whether any address is of both.
+    /// Whether the two ranges have an address in common.
     pub fn overlaps(&self, other: &Self) -> bool {
         self.contains(other.first) || other.contains(self.first)
     }
@@ -56,102 +58,105 @@ impl std::fmt::Display for AddressRange {
     }
 }
 
-/// Addresses that Services of type LoadBalancer are given (IPAddressPool).
+/// A pool of addresses for Services of type LoadBalancer (MetalLB's IPAddressPool).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Pool {
-    /// In the order in which they are given out; of no two pools do any overlap.
+    /// The pool's address ranges, in allocation order. Ranges of different pools never overlap.
     pub ranges: Vec<AddressRange>,
-    /// Whether a Service gets one without asking for this pool.
+    /// Whether a Service can get an address from this pool without requesting the pool.
     pub auto_assign: bool,
-    /// Whether IPv4 addresses that end in .0 or .255 are left out.
+    /// Whether IPv4 addresses that end in .0 or .255 are skipped.
     pub avoid_buggy_ips: bool,
-    /// Which Services may have one; none: all.
+    /// Restricts the pool to certain Services. `None` allows all Services.
     pub allocation: Option<ServiceAllocation>,
-    /// Its labels, for [`Advertisement::pools`].
+    /// The pool's labels, which pool selectors match to fill [`L2AdvertisementConfig::pools`].
     pub labels: Labels,
-    /// The interface whose IPv6 prefix is put before ranges such as `::100-::1ff`.
-    pub prefix_from: Option<String>,
-    /// Addresses of older prefixes that are still served.
-    pub deprecated: BTreeSet<IpAddr>,
-    /// The interface whose DHCP server chooses among the IPv4 addresses.
-    pub dhcp: Option<String>,
+    /// The interface whose IPv6 prefix is prepended to suffix ranges such as `::100-::1ff`.
+    pub prefix_interface: Option<String>,
+    /// Addresses from earlier IPv6 prefixes that are still served.
+    pub deprecated_addresses: BTreeSet<IpAddr>,
+    /// The interface whose DHCP server assigns this pool's IPv4 addresses.
+    pub dhcp_interface: Option<String>,
 }
 
 impl Pool {
-    /// Whether the address is one of its own.
+    /// Whether `ip` is in one of the pool's ranges or is one of its deprecated addresses.
     pub fn contains(&self, ip: IpAddr) -> bool {
-        self.ranges.iter().any(|it| it.contains(ip)) || self.deprecated.contains(&ip)
+        self.ranges.iter().any(|range| range.contains(ip))
+            || self.deprecated_addresses.contains(&ip)
     }
 }
 
-/// Whom a pool is for.
+/// Restricts a pool to certain namespaces and Services (MetalLB's `serviceAllocation`).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServiceAllocation {
-    /// Pools with a lower one come first; 0 comes last.
+    /// The pool's priority. Pools with a lower value are tried first, except that 0 is tried last.
     pub priority: u32,
-    /// Namespaces by name.
+    /// The names of the namespaces that may use the pool.
     pub namespaces: BTreeSet<String>,
-    /// Namespaces by their labels.
+    /// Label selectors for the namespaces that may use the pool.
     pub namespace_selectors: Vec<Selector>,
-    /// Services by their labels.
+    /// Label selectors for the Services that may use the pool.
     pub service_selectors: Vec<Selector>,
 }
 
-/// How addresses of some pools are claimed on the LAN (L2Advertisement).
+/// Configures how the addresses of some pools are announced by ARP and NDP (MetalLB's
+/// L2Advertisement).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Advertisement {
-    /// The pools by name, selectors already resolved.
+pub struct L2AdvertisementConfig {
+    /// The names of the pools that this advertisement covers, with pool selectors already resolved.
     pub pools: BTreeSet<String>,
-    /// The nodes that may announce; none: all.
+    /// Selects the nodes that may announce. Empty means all nodes.
     pub node_selectors: Vec<Selector>,
-    /// The interfaces to announce on, by name; none: all.
+    /// The names of the interfaces to announce on. Empty means all interfaces.
     pub interfaces: BTreeSet<String>,
-    /// The Services whose addresses it is about; none: all.
+    /// Selects the Services whose addresses are announced. Empty means all Services.
     pub service_selectors: Vec<Selector>,
-    /// Weights of 1 to 100 that nodes get by their labels.
-    pub preferences: Vec<(u32, Selector)>,
+    /// Node preferences for the election: a weight from 1 to 100 for the nodes that match each
+    /// selector.
+    pub node_preferences: Vec<(u32, Selector)>,
 }
 
-/// `namespace/name` of a Service of type LoadBalancer.
+/// The `namespace/name` of a Service of type LoadBalancer.
 #[derive(
     Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
 )]
 #[serde(transparent)]
-pub struct BalancerName(pub String);
+pub struct LoadBalancerName(pub String);
 
-impl std::fmt::Display for BalancerName {
+impl std::fmt::Display for LoadBalancerName {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.0)
     }
 }
 
-/// A Service of type LoadBalancer, as far as it is about its addresses.
+/// The parts of a Service of type LoadBalancer that matter for address allocation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Balancer {
-    /// Its namespace.
+pub struct AddressRequest {
+    /// The Service's namespace.
     pub namespace: String,
-    /// The labels of its namespace, where the source knows them.
+    /// The labels of the Service's namespace, if the source knows them.
     pub namespace_labels: Labels,
-    /// Its labels.
+    /// The Service's labels, which Service selectors match against.
     pub labels: Labels,
-    /// The addresses that it asks for; none: any.
-    pub requested: Vec<IpAddr>,
-    /// The pool that it asks for.
-    pub pool: Option<String>,
-    /// The addresses that it had when the source was written (`status.loadBalancer`).
-    pub given: Vec<IpAddr>,
-    /// The families that it needs addresses of, the first one first; none: one of either, IPv4
-    /// rather than IPv6.
+    /// The addresses that the Service requests. Empty means any address.
+    pub requested_addresses: Vec<IpAddr>,
+    /// The name of the pool that the Service requests.
+    pub requested_pool: Option<String>,
+    /// The addresses in the Service's `status.loadBalancer`, as read from the source.
+    pub status_addresses: Vec<IpAddr>,
+    /// The families that the Service needs addresses in, primary family first. Empty means one
+    /// address of either family, preferably IPv4.
     pub families: Vec<Family>,
-    /// Whether one address of [`Self::families`] will do (PreferDualStack).
-    pub one_family_will_do: bool,
-    /// Services of an equal one, not empty, may share an address.
+    /// Whether an address in only one of [`Self::families`] is enough (`PreferDualStack`).
+    pub prefer_dual_stack: bool,
+    /// Services with the same non-empty key may share an address.
     pub sharing_key: Option<String>,
-    /// Equal for Services that lead to the same pods, where sharing asks for that: the
-    /// selector where the external policy is Local.
+    /// Identifies the Service's pods. Services can share an address only if their keys are equal.
+    /// The key is the pod selector if the external traffic policy is Local.
     pub backend_key: String,
-    /// Which endpoints serve packets that come in.
+    /// The Service's `externalTrafficPolicy`.
     pub external_policy: TrafficPolicy,
-    /// Its ports, by the services of [`super::Desired::services`] that they became.
+    /// The Service's ports, keyed by their names in [`super::DesiredState::services`].
     pub ports: BTreeMap<ServiceName, (u16, Protocol)>,
 }

@@ -1,7 +1,7 @@
-//! What is wanted: services, their frontends and their endpoints, whatever the source.
+//! The desired state: services, their frontends and their endpoints, independent of the source.
 //!
-//! Every source (manifests, flags, a config file, a cluster) ends here, and nothing
-//! behind this point knows where a service came from. No I/O, no kernel types.
+//! Every source (manifests, flags, a config file, a cluster) produces these types, so later stages
+//! do not know where a service came from. This module does no I/O and uses no kernel types.
 #![forbid(unsafe_code)]
 
 mod bgp;
@@ -23,62 +23,76 @@ use std::{
 use lb_common::{Family, Protocol, config};
 
 pub use self::{
-    bgp::{Asn, Detection, Password, RouteAdvertisement, RouteAttributes, RouteCommunity, Router},
-    dynamic_addresses::{Learned, Prefixes, is_suffix, prefix_of, with_prefix},
-    endpoint_counts::Census,
-    error_chain::causes,
-    lan::{
-        AddressRange, Advertisement, Balancer, BalancerName, Labels, Node, Pool, ServiceAllocation,
+    bgp::{
+        BfdConfig, BgpAdvertisementConfig, BgpCommunity, BgpPeerConfig, Password, PeerAsn,
+        RouteAttributes,
     },
-    persistent_map::Shared,
-    service::{Chosen, Service},
+    dynamic_addresses::{
+        DynamicAddresses, InterfacePrefixes, ipv6_prefix, is_ipv6_suffix, with_ipv6_prefix,
+    },
+    endpoint_counts::EndpointCounts,
+    error_chain::format_error_chain,
+    lan::{
+        AddressRange, AddressRequest, L2AdvertisementConfig, Labels, LoadBalancerName, Node, Pool,
+        ServiceAllocation,
+    },
+    persistent_map::PersistentMap,
+    service::{ExplicitSettings, Service},
 };
 
-/// All services that should be in force.
+/// The services, nodes, address pools and advertisements that Naru should serve.
+///
+/// The agent keeps one value for each stage: as read from the source, with network facts added,
+/// with assigned addresses, and the effective state after health checks and drains.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Desired {
-    /// By name, so that equal input gives equal order.
-    pub services: Shared<ServiceName, Service>,
-    /// The nodes that [`Endpoint::node`] may name, by name.
+pub struct DesiredState {
+    /// The services by name. The map is ordered, so equal input gives an equal order.
+    pub services: PersistentMap<ServiceName, Service>,
+    /// The nodes that [`Endpoint::node`] may refer to, by name.
     pub nodes: BTreeMap<String, Node>,
-    /// The Services that [`Self::services`] are ports of, where those take addresses of
-    /// [`Self::pools`] or are announced by [`Self::advertisements`].
-    pub balancers: Shared<BalancerName, Balancer>,
-    /// Where addresses come from, by name. Without any, services have the addresses that
-    /// they ask for.
+    /// The address requests of LoadBalancer Services that take addresses from [`Self::pools`] or
+    /// are announced by [`Self::l2_advertisements`]. Their ports are in [`Self::services`].
+    pub address_requests: PersistentMap<LoadBalancerName, AddressRequest>,
+    /// The address pools, by name. If there are none, services get the addresses that they request.
     pub pools: BTreeMap<String, Pool>,
-    /// Addresses that Services have which are none of [`Self::balancers`], as those themselves say:
-    /// of another load balancer, or invalid at the moment. Nobody else is given one.
-    pub foreign: BTreeMap<IpAddr, BalancerName>,
-    /// Addresses that are no Service's to have, and why: those of the LAN itself, and those that a
-    /// station answers for. Nobody is given one.
-    pub unusable: BTreeMap<IpAddr, String>,
-    /// Addresses of hosts, beside those of [`Self::nodes`]: given to those alone that ask for them.
-    pub hosts: BTreeSet<IpAddr>,
-    /// The prefixes and leases that pools go by.
-    pub learned: Learned,
-    /// How those addresses are announced, by name. What is of no pool is announced by every
-    /// node on every interface.
-    pub advertisements: BTreeMap<String, Advertisement>,
-    /// Whom nodes speak BGP to, by name.
-    pub routers: BTreeMap<String, Router>,
-    /// Which of those addresses they are told, by name.
-    pub routes: BTreeMap<String, RouteAdvertisement>,
+    /// Addresses in the status of Services that are not in [`Self::address_requests`], because they
+    /// belong to another load balancer or are currently invalid. These addresses are never
+    /// allocated.
+    pub foreign_addresses: BTreeMap<IpAddr, LoadBalancerName>,
+    /// Addresses that must never be allocated, each with the reason: a subnet's network and
+    /// broadcast addresses, and addresses that another host answers for.
+    pub unusable_addresses: BTreeMap<IpAddr, String>,
+    /// Host addresses in addition to those in [`Self::nodes`]. A Service gets such an address only
+    /// if it requests it explicitly.
+    pub host_addresses: BTreeSet<IpAddr>,
+    /// The IPv6 prefixes and DHCP leases that dynamic pools take their addresses from.
+    pub dynamic_addresses: DynamicAddresses,
+    /// The L2 (ARP and NDP) advertisements, by name. An address outside all pools may be announced
+    /// by every node on every interface.
+    pub l2_advertisements: BTreeMap<String, L2AdvertisementConfig>,
+    /// The BGP peers of the nodes, by name.
+    pub bgp_peers: BTreeMap<String, BgpPeerConfig>,
+    /// The BGP advertisements, by name. They select the addresses that are advertised to the BGP
+    /// peers.
+    pub bgp_advertisements: BTreeMap<String, BgpAdvertisementConfig>,
 }
 
-impl Desired {
-    /// How an address is told to routers.
-    pub fn routes_of(&self, ip: IpAddr) -> impl Iterator<Item = &RouteAdvertisement> {
+impl DesiredState {
+    /// Returns the BGP advertisements that cover `ip`.
+    pub fn bgp_advertisements_for(
+        &self,
+        ip: IpAddr,
+    ) -> impl Iterator<Item = &BgpAdvertisementConfig> {
         let pool = self.pools.iter().find(|(_, pool)| pool.contains(ip));
-        let all = self.routes.values();
-        all.filter(move |it| match pool {
-            Some((name, _)) => it.pools.contains(name),
-            None => it.unpooled,
+        let advertisements = self.bgp_advertisements.values();
+        advertisements.filter(move |advertisement| match pool {
+            Some((name, _)) => advertisement.pools.contains(name),
+            None => advertisement.includes_unpooled,
         })
     }
 
-    /// The services that have other endpoints than in `other`, as they are here and there; none
-    /// where anything else differs.
+    /// Returns the services whose endpoints differ from those in `other`, as (name, service in
+    /// `self`, service in `other`). Returns `None` if anything besides endpoints differs.
     pub fn endpoint_changes<'a>(
         &'a self,
         other: &'a Self,
@@ -86,38 +100,40 @@ impl Desired {
         let Self {
             services,
             nodes,
-            balancers,
+            address_requests,
             pools,
-            foreign,
-            unusable,
-            hosts,
-            learned,
-            advertisements,
-            routers,
-            routes,
+            foreign_addresses,
+            unusable_addresses,
+            host_addresses,
+            dynamic_addresses,
+            l2_advertisements,
+            bgp_peers,
+            bgp_advertisements,
         } = self;
-        let rest = *nodes == other.nodes
-            && *balancers == other.balancers
+        let rest_is_equal = *nodes == other.nodes
+            && *address_requests == other.address_requests
             && *pools == other.pools
-            && *foreign == other.foreign
-            && *unusable == other.unusable
-            && *hosts == other.hosts
-            && *learned == other.learned
-            && *advertisements == other.advertisements
-            && *routers == other.routers
-            && *routes == other.routes;
-        let changes = services.changes(&other.services).filter(|_| rest)?;
-        let mut alike = changes.iter();
-        alike
-            .all(|(_, one, other)| one.is_but_for_endpoints(other))
+            && *foreign_addresses == other.foreign_addresses
+            && *unusable_addresses == other.unusable_addresses
+            && *host_addresses == other.host_addresses
+            && *dynamic_addresses == other.dynamic_addresses
+            && *l2_advertisements == other.l2_advertisements
+            && *bgp_peers == other.bgp_peers
+            && *bgp_advertisements == other.bgp_advertisements;
+        let changes = services
+            .changed_entries(&other.services)
+            .filter(|_| rest_is_equal)?;
+        let mut changed_services = changes.iter();
+        changed_services
+            .all(|(_, service, other_service)| service.eq_ignoring_endpoints(other_service))
             .then_some(changes)
     }
 }
 
-/// One port of one service: `namespace/name:port`.
+/// The name of one port of one service: `namespace/name:port`.
 ///
-/// `port` is the port's name, or its number where it has none. Services that do not
-/// come from Kubernetes have the namespace `-`.
+/// `port` is the port's name, or its number if it has no name. Services that do not come from
+/// Kubernetes have the namespace `-`.
 #[derive(
     Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
 )]
@@ -130,17 +146,17 @@ impl std::fmt::Display for ServiceName {
     }
 }
 
-/// A port of the node itself.
+/// A service's node port: a port that is served on the node's own addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodePort {
-    /// On each of [`Surroundings::node_port_addresses`].
+    /// The port number, served on each of [`NodeFacts::node_port_addresses`].
     pub port: u16,
-    /// TCP or UDP.
+    /// The transport protocol of the port.
     pub protocol: Protocol,
-    /// On addresses of these families.
+    /// The address families that the port is served on.
     pub families: BTreeSet<Family>,
-    /// Whether kube-proxy serves it. If Naru has served it until now, Naru keeps forwarding the flows
-    /// that it has, which kube-proxy does not know.
+    /// Whether kube-proxy serves this port. If Naru served it until now, Naru keeps forwarding its
+    /// existing flows, because kube-proxy does not know them.
     pub left_to_kube_proxy: bool,
 }
 
@@ -150,18 +166,18 @@ impl std::fmt::Display for NodePort {
     }
 }
 
-/// Which endpoints take new flows (Kubernetes' traffic policies).
+/// A Kubernetes traffic policy, which selects the endpoints that receive new flows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TrafficPolicy {
-    /// Those of all nodes.
+    /// Endpoints on all nodes receive new flows.
     #[default]
     Cluster,
-    /// Those of the node that the client came to.
+    /// Only endpoints on the node that the client reached receive new flows.
     Local,
 }
 
 impl TrafficPolicy {
-    /// The name as Kubernetes writes it: `Cluster`, `Local`.
+    /// Returns the name that Kubernetes uses: `Cluster` or `Local`.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Cluster => "Cluster",
@@ -170,12 +186,12 @@ impl TrafficPolicy {
     }
 }
 
-/// Address, port and protocol that clients speak to.
+/// The address, port and protocol that clients connect to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Frontend {
-    /// Virtual IP and port.
+    /// The virtual IP and port.
     pub addr: SocketAddr,
-    /// TCP or UDP.
+    /// The transport protocol.
     pub protocol: Protocol,
 }
 
@@ -188,33 +204,34 @@ impl std::fmt::Display for Frontend {
 /// One endpoint of a service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint {
-    /// Share of new flows relative to the service's other endpoints; 0 takes none.
+    /// The endpoint's share of new flows, relative to the service's other endpoints. With weight 0
+    /// it receives no new flows.
     pub weight: u32,
-    /// Whether it takes new flows.
-    pub condition: Condition,
-    /// The node it runs on, where the source says so.
+    /// The endpoint's readiness, which decides whether it receives new flows.
+    pub condition: EndpointCondition,
+    /// The name of the node that the endpoint runs on, if the source provides it.
     pub node: Option<String>,
-    /// What people call it (the pod's name), where the source says so.
+    /// The endpoint's display name (the pod's name), if the source provides it.
     pub name: Option<String>,
-    /// Which clients should use it, where the source says so.
-    pub hints: Option<Arc<Hints>>,
+    /// The endpoint's topology hints, if the source provides any.
+    pub hints: Option<Arc<TopologyHints>>,
 }
 
-/// The places whose clients should use an endpoint (Kubernetes' topology hints).
+/// Kubernetes topology hints: the nodes and zones whose clients should use an endpoint.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Hints {
-    /// Names of nodes.
+pub struct TopologyHints {
+    /// The names of the nodes that should use the endpoint (`forNodes`).
     pub nodes: BTreeSet<String>,
-    /// Names of zones.
+    /// The names of the zones that should use the endpoint (`forZones`).
     pub zones: BTreeSet<String>,
 }
 
 impl Default for Endpoint {
-    /// One of which nothing more is said.
+    /// Returns a ready endpoint with weight 1, and without a node, name or hints.
     fn default() -> Self {
         Self {
             weight: 1,
-            condition: Condition::Ready,
+            condition: EndpointCondition::Ready,
             node: None,
             name: None,
             hints: None,
@@ -222,53 +239,53 @@ impl Default for Endpoint {
     }
 }
 
-/// What an endpoint may be used for.
+/// The readiness of an endpoint, which decides whether it receives new flows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Condition {
-    /// Takes new flows.
+pub enum EndpointCondition {
+    /// The endpoint receives new flows.
     Ready,
-    /// Takes new flows only where no endpoint is ready: a backup server.
+    /// The endpoint is a backup server: it receives new flows only if no endpoint is ready.
     Backup,
-    /// Keeps its old flows; takes new ones only where no endpoint is ready or a backup
-    /// (serving and terminating, as kube-proxy treats it).
+    /// The endpoint is terminating but still serving. It keeps its existing flows and, as with
+    /// kube-proxy, receives new flows only if there is no ready or backup endpoint.
     Draining,
-    /// Keeps its connections and takes nothing new: its health check failed, or its node is
-    /// lost.
+    /// The endpoint failed its health check, or its node is unreachable. It keeps its existing
+    /// flows and receives no new flows.
     Unhealthy,
 }
 
-/// How the endpoints of a service are asked whether they live.
+/// The settings of the active health check for a service's endpoints.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HealthCheck {
-    /// What is asked.
+    /// The type of probe to send.
     pub probe: HealthProbe,
-    /// Another port than the endpoint's own.
+    /// The port to probe. `None` means the endpoint's own port.
     pub port: Option<u16>,
-    /// From the beginning of one check to that of the next.
+    /// The time from the start of one check to the start of the next.
     pub interval: Duration,
-    /// What takes longer has failed.
+    /// The time after which an unanswered check counts as failed.
     pub timeout: Duration,
-    /// So many good ones in a row make an endpoint healthy again.
+    /// The number of consecutive successful checks that make an endpoint healthy again.
     pub rise: u32,
-    /// So many bad ones in a row make it unhealthy.
+    /// The number of consecutive failed checks that make an endpoint unhealthy.
     pub fall: u32,
 }
 
-/// What a health check asks.
+/// The type of probe that a health check sends.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum HealthProbe {
-    /// A connection that is accepted.
+    /// A TCP connection attempt, which succeeds if the endpoint accepts it.
     #[default]
     Tcp,
-    /// A GET that is answered with a status of 200 to 399.
+    /// An HTTP GET request, which succeeds if the response status is 200 to 399.
     Http {
-        /// Path and query.
+        /// The path and query string of the request.
         path: String,
     },
 }
 
 impl Default for HealthCheck {
-    /// HAProxy's numbers, and half the interval for an answer.
+    /// Returns HAProxy's defaults, with a timeout of half the interval.
     fn default() -> Self {
         Self {
             probe: HealthProbe::default(),
@@ -296,85 +313,85 @@ impl std::fmt::Display for HealthCheck {
     }
 }
 
-/// What the node itself knows and `compile` needs: facts read off the kernel.
+/// The facts about this node that `compile` needs, mostly read from the kernel.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Surroundings {
+pub struct NodeFacts {
     /// This node's name, compared with [`Endpoint::node`].
-    pub node: String,
-    /// Seed of the Maglev tables, the same on every node of a cluster.
-    pub seed: u64,
-    /// The host's own addresses: a VIP among them shares its address with the host.
+    pub node_name: String,
+    /// The seed of the Maglev tables. It is the same on every node of a cluster.
+    pub maglev_seed: u64,
+    /// The host's own addresses. A VIP in this set shares its address with the host.
     pub host_addresses: BTreeSet<IpAddr>,
-    /// Those of them that node ports are served on.
+    /// The host addresses that node ports are served on.
     pub node_port_addresses: BTreeSet<IpAddr>,
-    /// The same of the loopback, for sockets of the node.
-    pub loopback: BTreeSet<IpAddr>,
-    /// Endpoint addresses that the routing table places on this node; consulted
-    /// where [`Endpoint::node`] is unknown.
-    pub local_endpoints: BTreeSet<IpAddr>,
-    /// The nodes that a frame can be handed over to, with the address that each has on the
-    /// LAN behind one of the interfaces below.
-    pub peers: BTreeMap<String, IpAddr>,
-    /// The nodes that take packets inside others, see [`lb_common::tunnel`]: each one's addresses, with
-    /// that of this node's, of the same family, which it knows.
-    pub tunnels: BTreeMap<String, BTreeMap<IpAddr, IpAddr>>,
-    /// The peers that accept DSR frames only for services whose author chose mode `dsr`.
-    pub without_bgp_dsr: BTreeSet<String>,
+    /// The loopback addresses that node ports are served on, for the node's own sockets only.
+    pub node_port_loopback_addresses: BTreeSet<IpAddr>,
+    /// The endpoint addresses that are on this node according to the routing table. Used only for
+    /// endpoints without [`Endpoint::node`].
+    pub local_endpoint_ips: BTreeSet<IpAddr>,
+    /// The nodes that DSR can reach at layer 2, by name, each with its address on the link of an
+    /// attached interface.
+    pub on_link_peers: BTreeMap<String, IpAddr>,
+    /// The nodes that accept GUE-encapsulated packets, by name. Each entry maps the peer's
+    /// addresses to the local address of the same family that the peer knows.
+    pub tunnel_peers: BTreeMap<String, BTreeMap<IpAddr, IpAddr>>,
+    /// The peers that accept DSR frames only for services that set mode `dsr` explicitly.
+    pub peers_without_bgp_dsr: BTreeSet<String>,
     /// The interfaces that Naru is attached to, by index.
     pub devices: BTreeMap<u32, DeviceFacts>,
-    /// Whether the node's own sockets are served.
-    pub sockets: bool,
-    /// Whether other nodes may take VIPs over from this one, or it from them.
-    pub shared: bool,
+    /// Whether socket-level load balancing is enabled for the node's own sockets.
+    pub socket_lb_enabled: bool,
+    /// Whether VIPs can fail over between this node and other nodes.
+    pub shares_vips: bool,
 }
 
-impl Surroundings {
-    /// Whether others are the same but for where endpoints are.
-    pub fn is_but_for_endpoints(&self, other: &Self) -> bool {
+impl NodeFacts {
+    /// Whether `other` is equal to `self`, ignoring which endpoints are local.
+    pub fn eq_ignoring_endpoints(&self, other: &Self) -> bool {
         let Self {
-            node,
-            seed,
+            node_name,
+            maglev_seed,
             host_addresses,
             node_port_addresses,
-            loopback,
-            local_endpoints: _,
-            peers,
-            tunnels,
-            without_bgp_dsr,
+            node_port_loopback_addresses,
+            local_endpoint_ips: _,
+            on_link_peers,
+            tunnel_peers,
+            peers_without_bgp_dsr,
             devices,
-            sockets,
-            shared,
+            socket_lb_enabled,
+            shares_vips,
         } = self;
-        *node == other.node
-            && *seed == other.seed
+        *node_name == other.node_name
+            && *maglev_seed == other.maglev_seed
             && *host_addresses == other.host_addresses
             && *node_port_addresses == other.node_port_addresses
-            && *loopback == other.loopback
-            && *peers == other.peers
-            && *tunnels == other.tunnels
-            && *without_bgp_dsr == other.without_bgp_dsr
+            && *node_port_loopback_addresses == other.node_port_loopback_addresses
+            && *on_link_peers == other.on_link_peers
+            && *tunnel_peers == other.tunnel_peers
+            && *peers_without_bgp_dsr == other.peers_without_bgp_dsr
             && *devices == other.devices
-            && *sockets == other.sockets
-            && *shared == other.shared
+            && *socket_lb_enabled == other.socket_lb_enabled
+            && *shares_vips == other.shares_vips
     }
 }
 
-impl Default for Surroundings {
-    /// A node that nothing is known of.
+impl Default for NodeFacts {
+    /// Returns the facts of a node without a name, addresses, peers or interfaces.
     fn default() -> Self {
         Self {
-            node: String::new(),
-            seed: config::DEFAULT_SEED,
+            node_name: String::new(),
+            maglev_seed: config::DEFAULT_SEED,
             host_addresses: BTreeSet::new(),
             node_port_addresses: BTreeSet::new(),
-            loopback: BTreeSet::new(),
-            local_endpoints: BTreeSet::new(),
-            peers: BTreeMap::new(),
-            tunnels: BTreeMap::new(),
-            without_bgp_dsr: BTreeSet::new(),
+            node_port_loopback_addresses: BTreeSet::new(),
+            local_endpoint_ips: BTreeSet::new(),
+            on_link_peers: BTreeMap::new(),
+            tunnel_peers: BTreeMap::new(),
+            peers_without_bgp_dsr: BTreeSet::new(),
             devices: BTreeMap::new(),
-            sockets: false,
-            shared: false,
+            socket_lb_enabled: false,
+            shares_vips: false,
         }
     }
 }
@@ -382,36 +399,38 @@ impl Default for Surroundings {
 /// An interface that Naru is attached to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DeviceFacts {
-    /// Its name.
+    /// The interface name.
     pub name: String,
-    /// The source of IPv4 `nat` flows that leave here.
+    /// The SNAT address and ports for IPv4 `nat` flows that leave through this interface.
     pub snat_v4: Option<Snat>,
-    /// The source of IPv6 `nat` flows that leave here.
+    /// The SNAT address and ports for IPv6 `nat` flows that leave through this interface.
     pub snat_v6: Option<Snat>,
-    /// Its hardware address; all zero where it has none.
+    /// The interface's MAC address, or all zeros if it has none.
     pub mac: [u8; 6],
-    /// Whether XDP may redirect to it: it runs a native XDP program of ours.
+    /// Whether XDP may redirect to this interface, which requires that it runs Naru's native XDP
+    /// program.
     pub xdp_redirect: bool,
-    /// Whether it puts packets into others that the kernel may cut.
-    pub tunnel: bool,
+    /// Whether the interface is a tunnel whose outer packets the kernel can fragment (VXLAN,
+    /// Geneve).
+    pub is_tunnel: bool,
 }
 
-/// Where `nat` flows come from, as the backends see them.
+/// The source address and port range that backends see for `nat` flows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Snat {
-    /// An address of the interface, or one that is for nothing else.
+    /// The SNAT address: either an address of the interface or a dedicated one.
     pub addr: IpAddr,
-    /// The ports that flows may take.
+    /// The source ports that may be allocated to flows.
     pub ports: RangeInclusive<u16>,
 }
 
 impl Snat {
-    /// An address of the host, of which `nat` flows may use these `ports`.
+    /// Returns a SNAT source that shares `addr` with the host and uses only `ports`.
     pub const fn shared(addr: IpAddr, ports: RangeInclusive<u16>) -> Self {
         Self { addr, ports }
     }
 
-    /// An address that is for nothing else.
+    /// Returns a SNAT source on an address that is reserved for SNAT, with the default port range.
     pub const fn dedicated(addr: IpAddr) -> Self {
         Self {
             addr,

@@ -1,8 +1,9 @@
-//! A map whose copies share what they do not change.
+//! A persistent ordered map, whose clones share all unmodified entries.
 //!
-//! What is wanted exists several times over: as the source says it, with addresses, with
-//! health and drains laid over it, as it was compiled. All but a few entries are the same in
-//! all of them; so a copy costs a reference, and comparing two looks at what differs alone.
+//! The desired state exists in several versions: as read from the source, with assigned addresses,
+//! with health and drains applied, and as last compiled. Nearly all entries are the same in every
+//! version. A clone therefore costs one reference, and a comparison visits only the entries that
+//! differ.
 
 use std::{
     fmt::{self, Debug},
@@ -12,94 +13,95 @@ use std::{
 
 use imbl::{OrdMap, ordmap::DiffItem};
 
-/// A map in the order of its keys.
-pub struct Shared<K, V>(OrdMap<K, Arc<V>>);
+/// An ordered map whose clones share all unmodified entries.
+pub struct PersistentMap<K, V>(OrdMap<K, Arc<V>>);
 
-impl<K: Ord, V> Shared<K, V> {
-    /// Whether there is nothing in it.
+impl<K: Ord, V> PersistentMap<K, V> {
+    /// Whether the map has no entries.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// How many entries it has.
+    /// Returns the number of entries.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// All entries.
+    /// Iterates over the entries in key order.
     pub fn iter(&self) -> impl Iterator<Item = (&K, &V)> + Clone {
         self.0.iter().map(|(key, value)| (key, &**value))
     }
 
-    /// All keys.
+    /// Iterates over the keys in ascending order.
     pub fn keys(&self) -> impl Iterator<Item = &K> + Clone {
         self.0.iter().map(|(key, _)| key)
     }
 
-    /// All values, in the order of their keys.
+    /// Iterates over the values in key order.
     pub fn values(&self) -> impl Iterator<Item = &V> + Clone {
         self.0.iter().map(|(_, value)| &**value)
     }
 
-    /// Whether there is an entry.
+    /// Whether the map has an entry for `key`.
     pub fn contains_key(&self, key: &K) -> bool {
         self.0.contains_key(key)
     }
 
-    /// The value of a key.
+    /// Returns the value for `key`.
     pub fn get(&self, key: &K) -> Option<&V> {
         self.0.get(key).map(|value| &**value)
     }
 
-    /// The entry of a key.
+    /// Returns the stored key and the value for `key`.
     pub fn get_key_value(&self, key: &K) -> Option<(&K, &V)> {
         let found = self.0.get_key_value(key);
         found.map(|(key, value)| (key, &**value))
     }
 }
 
-impl<K: Ord, V: Eq> Shared<K, V> {
-    /// The entries that differ from those of `other`, as they are here and there; none where the
-    /// keys are others.
-    pub fn changes<'a>(&'a self, other: &'a Self) -> Option<Vec<(&'a K, &'a V, &'a V)>> {
+impl<K: Ord, V: Eq> PersistentMap<K, V> {
+    /// Returns the entries whose values differ, as (key, value in `self`, value in `other`).
+    /// Returns `None` if the two maps have different keys.
+    pub fn changed_entries<'a>(&'a self, other: &'a Self) -> Option<Vec<(&'a K, &'a V, &'a V)>> {
         let differences = other.0.diff(&self.0);
-        let changes = differences.map(|it| match it {
+        let changes = differences.map(|difference| match difference {
             DiffItem::Update {
-                old: (_, other),
-                new: (key, one),
-            } => Some((key, &**one, &**other)),
+                old: (_, other_value),
+                new: (key, value),
+            } => Some((key, &**value, &**other_value)),
             DiffItem::Add(..) | DiffItem::Remove(..) => None,
         });
         changes.collect()
     }
 }
 
-impl<K: Ord, V: Eq> Shared<K, V> {
-    /// The values that `other` has not, or not by the same keys, and those that it has instead.
-    pub fn exchanged<'a>(
+impl<K: Ord, V: Eq> PersistentMap<K, V> {
+    /// Returns each added, changed or removed entry as (value in `self`, value in `other`).
+    pub fn diff_values<'a>(
         &'a self,
         other: &'a Self,
     ) -> impl Iterator<Item = (Option<&'a V>, Option<&'a V>)> {
         let differences = other.0.diff(&self.0);
-        differences.map(|it| match it {
-            DiffItem::Add(_, one) => (Some(&**one), None),
+        differences.map(|difference| match difference {
+            DiffItem::Add(_, value) => (Some(&**value), None),
             DiffItem::Update { old, new } => (Some(&**new.1), Some(&**old.1)),
-            DiffItem::Remove(_, other) => (None, Some(&**other)),
+            DiffItem::Remove(_, other_value) => (None, Some(&**other_value)),
         })
     }
 }
 
-impl<K: Ord + Clone, V> Shared<K, V> {
-    /// Those entries that satisfy `keep`, shared.
-    pub fn filtered(&self, keep: impl Fn(&K, &V) -> bool) -> Self {
-        let kept = self.0.iter().filter(|(key, value)| keep(key, value));
-        kept.map(|(key, value)| (key.clone(), Arc::clone(value)))
+impl<K: Ord + Clone, V> PersistentMap<K, V> {
+    /// Returns a map of the entries that satisfy `predicate`. Both maps share the values.
+    pub fn filtered(&self, predicate: impl Fn(&K, &V) -> bool) -> Self {
+        let matching = self.0.iter().filter(|(key, value)| predicate(key, value));
+        matching
+            .map(|(key, value)| (key.clone(), Arc::clone(value)))
             .collect()
     }
 }
 
-impl<K: Ord + Clone, V: Clone> Shared<K, V> {
-    /// The value of a key, to be changed: it is shared no more.
+impl<K: Ord + Clone, V: Clone> PersistentMap<K, V> {
+    /// Returns a mutable reference to the value for `key`, cloning the value first if it is shared.
     pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
         if !self.contains_key(key) {
             return None;
@@ -107,88 +109,88 @@ impl<K: Ord + Clone, V: Clone> Shared<K, V> {
         self.0.get_mut(key).map(Arc::make_mut)
     }
 
-    /// Takes an entry over from another map, and shares it with that.
-    pub fn share(&mut self, key: &K, from: &Self) {
+    /// Inserts the entry for `key` from another map, if it exists. Both maps share the value.
+    pub fn insert_shared_from(&mut self, key: &K, from: &Self) {
         if let Some((key, value)) = from.0.get_key_value(key) {
             self.0.insert(key.clone(), Arc::clone(value));
         }
     }
 
-    /// Adds an entry, or replaces one.
+    /// Inserts or replaces an entry. Returns the previous value.
     pub fn insert(&mut self, key: K, value: impl Into<Arc<V>>) -> Option<Arc<V>> {
         self.0.insert(key, value.into())
     }
 
-    /// Takes an entry away.
+    /// Removes an entry and returns its value.
     pub fn remove(&mut self, key: &K) -> Option<Arc<V>> {
         self.0.remove(key)
     }
 
-    /// Takes away what does not satisfy `keep`.
-    pub fn retain(&mut self, mut keep: impl FnMut(&K, &V) -> bool) {
-        let dropped = self.iter().filter(|(key, value)| !keep(key, value));
+    /// Removes the entries that do not satisfy `predicate`.
+    pub fn retain(&mut self, mut predicate: impl FnMut(&K, &V) -> bool) {
+        let dropped = self.iter().filter(|(key, value)| !predicate(key, value));
         let dropped: Vec<K> = dropped.map(|(key, _)| key.clone()).collect();
         for key in dropped {
             self.0.remove(&key);
         }
     }
 
-    /// Changes those entries of which `concerns` is true, and shares the others as before.
-    pub fn change(
+    /// Applies `update` to the entries that satisfy `predicate`. All other entries stay shared.
+    pub fn update_where(
         &mut self,
-        concerns: impl Fn(&K, &V) -> bool,
-        mut change: impl FnMut(&K, &mut V),
+        predicate: impl Fn(&K, &V) -> bool,
+        mut update: impl FnMut(&K, &mut V),
     ) {
-        let concerned = self.iter().filter(|(key, value)| concerns(key, value));
-        let concerned: Vec<K> = concerned.map(|(key, _)| key.clone()).collect();
-        for key in concerned {
+        let matching = self.iter().filter(|(key, value)| predicate(key, value));
+        let matching: Vec<K> = matching.map(|(key, _)| key.clone()).collect();
+        for key in matching {
             if let Some(value) = self.0.get_mut(&key) {
-                change(&key, Arc::make_mut(value));
+                update(&key, Arc::make_mut(value));
             }
         }
     }
 }
 
-impl<K, V> Clone for Shared<K, V> {
+impl<K, V> Clone for PersistentMap<K, V> {
     fn clone(&self) -> Self {
         Self(self.0.clone())
     }
 }
 
-impl<K, V> Default for Shared<K, V> {
+impl<K, V> Default for PersistentMap<K, V> {
     fn default() -> Self {
         Self(OrdMap::new())
     }
 }
 
-impl<K: Ord + Debug, V: Debug> Debug for Shared<K, V> {
+impl<K: Ord + Debug, V: Debug> Debug for PersistentMap<K, V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }
 }
 
-impl<K: Ord, V: Eq> PartialEq for Shared<K, V> {
+impl<K: Ord, V: Eq> PartialEq for PersistentMap<K, V> {
     fn eq(&self, other: &Self) -> bool {
         self.0 == other.0
     }
 }
 
-impl<K: Ord, V: Eq> Eq for Shared<K, V> {}
+impl<K: Ord, V: Eq> Eq for PersistentMap<K, V> {}
 
-impl<K: Ord + Clone, V, S: Into<Arc<V>>> FromIterator<(K, S)> for Shared<K, V> {
+impl<K: Ord + Clone, V, S: Into<Arc<V>>> FromIterator<(K, S)> for PersistentMap<K, V> {
     fn from_iter<I: IntoIterator<Item = (K, S)>>(entries: I) -> Self {
         let entries = entries.into_iter();
-        Self(entries.map(|(key, it)| (key, it.into())).collect())
+        Self(entries.map(|(key, value)| (key, value.into())).collect())
     }
 }
 
-impl<K: Ord + Clone, V, S: Into<Arc<V>>, const N: usize> From<[(K, S); N]> for Shared<K, V> {
+impl<K: Ord + Clone, V, S: Into<Arc<V>>, const N: usize> From<[(K, S); N]> for PersistentMap<K, V> {
     fn from(entries: [(K, S); N]) -> Self {
         entries.into_iter().collect()
     }
 }
 
-impl<K: Ord, V> Index<&K> for Shared<K, V> {
+impl<K: Ord, V> Index<&K> for PersistentMap<K, V> {
     type Output = V;
 
     fn index(&self, key: &K) -> &V {
@@ -201,20 +203,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copy_is_changed_alone_and_shares_the_rest() {
-        let first: Shared<u8, String> = (1..=3).map(|n| (n, n.to_string())).collect();
+    fn modifying_a_clone_leaves_the_original_unchanged_and_shares_other_entries() {
+        let first: PersistentMap<u8, String> = (1..=3).map(|n| (n, n.to_string())).collect();
         let mut second = first.clone();
         assert!(second.get_mut(&9).is_none());
-        second.change(|key, _| *key > 9, |_, _| panic!("there is none"));
+        second.update_where(|key, _| *key > 9, |_, _| panic!("no key matches"));
         second.retain(|_, _| true);
         assert!(first.0.ptr_eq(&second.0), "nothing was changed");
 
-        second.change(|key, _| *key == 2, |_, it| it.push('!'));
+        second.update_where(|key, _| *key == 2, |_, value| value.push('!'));
         assert_eq!((first[&2].as_str(), second[&2].as_str()), ("2", "2!"));
         assert_ne!(first, second);
         assert!(Arc::ptr_eq(&first.0[&1], &second.0[&1]));
         second.insert(2, "2".to_owned());
-        assert_eq!(first, second, "by what they hold");
+        assert_eq!(first, second, "maps compare by value");
         second.retain(|key, _| *key != 2);
         assert_eq!((first.len(), second.len()), (3, 2));
         assert_ne!(first, second);

@@ -1,4 +1,4 @@
-//! What a service is, apart from its name.
+//! The definition of one service port: its frontends, settings and endpoints.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,152 +11,162 @@ use itertools::{EitherOrBoth, Itertools};
 use lb_common::{Algorithm, Mode, Protocol, maglev};
 
 #[cfg(doc)]
-use super::Surroundings;
-use super::{Condition, Endpoint, Frontend, HealthCheck, NodePort, TrafficPolicy};
+use super::NodeFacts;
+use super::{Endpoint, EndpointCondition, Frontend, HealthCheck, NodePort, TrafficPolicy};
 
-/// A service port with all that stands behind it.
+/// One port of a service, with its frontends, load-balancing settings and endpoints.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Service {
-    /// Where clients reach it, all of one protocol; no other service has any of these.
-    /// Their addresses are claimed on the LAN.
+    /// The load balancer frontends, whose addresses Naru announces. They all have the same
+    /// protocol, and no other service has any of them.
     pub frontends: BTreeSet<Frontend>,
-    /// Further frontends, whose addresses somebody else routes to this node.
-    pub external: BTreeSet<Frontend>,
-    /// Further frontends, which only sockets of the node and its pods reach: cluster IPs.
-    pub cluster: BTreeSet<Frontend>,
-    /// A further frontend on every address of the node.
+    /// Frontends on external IPs, which something other than Naru routes to this node.
+    pub external_ip_frontends: BTreeSet<Frontend>,
+    /// Frontends on cluster IPs, which only sockets of the node and its pods can reach.
+    pub cluster_ip_frontends: BTreeSet<Frontend>,
+    /// The node port, which adds a frontend on each of the node's addresses.
     pub node_port: Option<NodePort>,
-    /// How a backend is picked.
+    /// The algorithm that selects a backend for a new flow.
     pub algorithm: Algorithm,
-    /// Size of the Maglev table, one of [`lb_common::maglev::LADDER`].
+    /// The size of the Maglev table, which must be one of [`lb_common::maglev::TABLE_SIZES`].
     pub maglev_slots: u32,
-    /// How packets reach the endpoints of other nodes: [`Mode::Nat`], or [`Mode::Dsr`] for
-    /// those that are among [`Surroundings::peers`].
-    pub elsewhere: Mode,
-    /// Which of these its author has chosen.
-    pub chosen: Chosen,
-    /// Which endpoints serve packets that come in. Sockets of the node and its pods are
-    /// inside already: by the same frontends they reach all endpoints, as kube-proxy has it.
+    /// The forwarding mode for endpoints on other nodes: [`Mode::Nat`] or [`Mode::Dsr`]. DSR
+    /// applies only to nodes in [`NodeFacts::on_link_peers`] or [`NodeFacts::tunnel_peers`].
+    pub remote_mode: Mode,
+    /// Records whether the user set the algorithm and the mode explicitly.
+    pub explicit: ExplicitSettings,
+    /// The traffic policy for packets from outside the node. As with kube-proxy, it does not apply
+    /// to sockets of the node and its pods, which reach all endpoints through the same frontends.
     pub external_policy: TrafficPolicy,
-    /// Which endpoints serve those who come by [`Self::cluster`].
+    /// The traffic policy for clients of [`Self::cluster_ip_frontends`].
     pub internal_policy: TrafficPolicy,
-    /// For how long a client that is silent comes back to its backend, if it shall.
-    pub affinity: Option<Duration>,
-    /// The networks that may use [`Self::frontends`]; empty: all. Sorted.
+    /// The session affinity timeout: how long an idle client stays bound to its backend. `None`
+    /// disables session affinity.
+    pub affinity_timeout: Option<Duration>,
+    /// The client networks that may use [`Self::frontends`], sorted. Empty allows all clients.
     pub source_ranges: Vec<IpNet>,
-    /// How its endpoints are asked whether they live, if they are.
+    /// The active health check for the endpoints, if one is configured.
     pub health_check: Option<HealthCheck>,
-    /// The TCP port by which the node tells load balancers before it whether there are endpoints
-    /// on it: Kubernetes' `healthCheckNodePort`. The same for all ports of a Service.
-    pub health_check_port: Option<u16>,
-    /// The endpoints, by address and port; those of a family serve its frontends.
-    /// Empty: clients are refused.
+    /// Kubernetes' `healthCheckNodePort`: the TCP port on which the node reports to upstream load
+    /// balancers whether it has local endpoints. All ports of a Service have the same value.
+    pub health_check_node_port: Option<u16>,
+    /// The endpoints, by address and port. An endpoint serves only frontends of its own family. If
+    /// there are none, clients are refused.
     pub endpoints: BTreeMap<SocketAddr, Endpoint>,
 }
 
-/// What an author has chosen of what depends on other things otherwise.
+/// Records which settings of a service the user set explicitly. Naru may choose the other settings
+/// itself.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Chosen {
-    /// [`Service::algorithm`].
+pub struct ExplicitSettings {
+    /// Whether the user set [`Service::algorithm`].
     pub algorithm: bool,
-    /// [`Service::elsewhere`].
+    /// Whether the user set [`Service::remote_mode`].
     pub mode: bool,
 }
 
 impl Service {
-    /// The protocol of its frontends; `None` where it has none.
+    /// Returns the protocol of the service's frontends, or `None` if it has no frontend.
     pub fn protocol(&self) -> Option<Protocol> {
-        let first = self.named().next().map(|frontend| frontend.protocol);
+        let first = self
+            .fixed_frontends()
+            .next()
+            .map(|frontend| frontend.protocol);
         first.or_else(|| Some(self.node_port.as_ref()?.protocol))
     }
 
-    /// Whether another is the same but for its endpoints.
-    pub fn is_but_for_endpoints(&self, other: &Self) -> bool {
+    /// Whether `other` is equal to `self`, ignoring the endpoints.
+    pub fn eq_ignoring_endpoints(&self, other: &Self) -> bool {
         let Self {
             frontends,
-            external,
-            cluster,
+            external_ip_frontends,
+            cluster_ip_frontends,
             node_port,
             algorithm,
             maglev_slots,
-            elsewhere,
-            chosen,
+            remote_mode,
+            explicit,
             external_policy,
             internal_policy,
-            affinity,
+            affinity_timeout,
             source_ranges,
             health_check,
-            health_check_port,
+            health_check_node_port,
             endpoints: _,
         } = self;
         *frontends == other.frontends
-            && *external == other.external
-            && *cluster == other.cluster
+            && *external_ip_frontends == other.external_ip_frontends
+            && *cluster_ip_frontends == other.cluster_ip_frontends
             && *node_port == other.node_port
             && *algorithm == other.algorithm
             && *maglev_slots == other.maglev_slots
-            && *elsewhere == other.elsewhere
-            && *chosen == other.chosen
+            && *remote_mode == other.remote_mode
+            && *explicit == other.explicit
             && *external_policy == other.external_policy
             && *internal_policy == other.internal_policy
-            && *affinity == other.affinity
+            && *affinity_timeout == other.affinity_timeout
             && *source_ranges == other.source_ranges
             && *health_check == other.health_check
-            && *health_check_port == other.health_check_port
+            && *health_check_node_port == other.health_check_node_port
     }
 
-    /// All frontends that it was given by name: those that are no node port.
-    pub fn named(&self) -> impl Iterator<Item = &Frontend> {
-        let for_packets = self.frontends.union(&self.external);
-        for_packets.chain(&self.cluster)
+    /// Returns all frontends that have a fixed address, which excludes the node port.
+    pub fn fixed_frontends(&self) -> impl Iterator<Item = &Frontend> {
+        let packet_frontends = self.frontends.union(&self.external_ip_frontends);
+        packet_frontends.chain(&self.cluster_ip_frontends)
     }
 
-    /// Where it has an endpoint that `other` has not, or not as it is there, with both; and the other
-    /// way round.
-    pub fn exchanged<'a>(
+    /// Returns each endpoint that differs between the two services, as (address, endpoint in
+    /// `self`, endpoint in `other`).
+    pub fn diff_endpoints<'a>(
         &'a self,
         other: &'a Self,
     ) -> impl Iterator<Item = (&'a SocketAddr, Option<&'a Endpoint>, Option<&'a Endpoint>)> {
-        let by_address = |one: &(&SocketAddr, _), other: &(&SocketAddr, _)| one.0.cmp(other.0);
+        let by_address = |left: &(&SocketAddr, _), right: &(&SocketAddr, _)| left.0.cmp(right.0);
         let endpoints = self.endpoints.iter();
         let pairs = endpoints.merge_join_by(&other.endpoints, by_address);
-        pairs.filter_map(|it| match it {
-            EitherOrBoth::Both((at, one), (_, other)) => {
-                (one != other).then_some((at, Some(one), Some(other)))
+        pairs.filter_map(|pair| match pair {
+            EitherOrBoth::Both((addr, left), (_, right)) => {
+                (left != right).then_some((addr, Some(left), Some(right)))
             }
-            EitherOrBoth::Left((at, one)) => Some((at, Some(one), None)),
-            EitherOrBoth::Right((at, other)) => Some((at, None, Some(other))),
+            EitherOrBoth::Left((addr, left)) => Some((addr, Some(left), None)),
+            EitherOrBoth::Right((addr, right)) => Some((addr, None, Some(right))),
         })
     }
 
-    /// Those of its endpoints that have this address.
-    pub fn at(&self, ip: IpAddr) -> impl Iterator<Item = (&SocketAddr, &Endpoint)> {
+    /// Returns the endpoints whose IP address is `ip`.
+    pub fn endpoints_at(&self, ip: IpAddr) -> impl Iterator<Item = (&SocketAddr, &Endpoint)> {
         let ports = SocketAddr::new(ip, 0)..=SocketAddr::new(ip, u16::MAX);
         self.endpoints.range(ports)
     }
 
-    /// Whether any of its endpoints has one of these addresses.
-    pub fn is_at(&self, addresses: &BTreeSet<IpAddr>) -> bool {
+    /// Whether any endpoint has one of these IP addresses.
+    pub fn has_endpoint_at_any(&self, addresses: &BTreeSet<IpAddr>) -> bool {
         if addresses.len() > self.endpoints.len() {
             let mut endpoints = self.endpoints.keys();
-            return endpoints.any(|at| addresses.contains(&at.ip()));
+            return endpoints.any(|addr| addresses.contains(&addr.ip()));
         }
-        addresses.iter().any(|&ip| self.at(ip).next().is_some())
+        addresses
+            .iter()
+            .any(|&ip| self.endpoints_at(ip).next().is_some())
     }
 
-    /// Whether any of its endpoints takes new flows.
-    pub fn is_served(&self) -> bool {
+    /// Whether any endpoint can receive new flows.
+    pub fn has_usable_endpoint(&self) -> bool {
         let mut endpoints = self.endpoints.values();
-        endpoints.any(|it| it.weight > 0 && it.condition != Condition::Unhealthy)
+        endpoints.any(|endpoint| {
+            endpoint.weight > 0 && endpoint.condition != EndpointCondition::Unhealthy
+        })
     }
 
-    /// Whether packets that come in can reach it.
-    pub fn takes_packets(&self) -> bool {
-        !(self.frontends.is_empty() && self.external.is_empty())
+    /// Whether packets from outside the node can reach the service, through a load balancer
+    /// address, an external IP or a node port.
+    pub fn is_externally_reachable(&self) -> bool {
+        !(self.frontends.is_empty() && self.external_ip_frontends.is_empty())
             || self.served_node_port().is_some()
     }
 
-    /// Returns its node port, unless kube-proxy serves that.
+    /// Returns the service's node port, unless kube-proxy serves it.
     pub fn served_node_port(&self) -> Option<&NodePort> {
         let node_port = self.node_port.as_ref();
         node_port.filter(|node_port| !node_port.left_to_kube_proxy)
@@ -164,23 +174,23 @@ impl Service {
 }
 
 impl Default for Service {
-    /// A service that nobody reaches, with the choices of one that says nothing.
+    /// Returns a service with default settings, and without frontends or endpoints.
     fn default() -> Self {
         Self {
             frontends: BTreeSet::new(),
-            external: BTreeSet::new(),
-            cluster: BTreeSet::new(),
+            external_ip_frontends: BTreeSet::new(),
+            cluster_ip_frontends: BTreeSet::new(),
             node_port: None,
             algorithm: Algorithm::default(),
             maglev_slots: maglev::DEFAULT_SLOTS,
-            elsewhere: Mode::Nat,
-            chosen: Chosen::default(),
+            remote_mode: Mode::Nat,
+            explicit: ExplicitSettings::default(),
             external_policy: TrafficPolicy::default(),
             internal_policy: TrafficPolicy::default(),
-            affinity: None,
+            affinity_timeout: None,
             source_ranges: Vec::new(),
             health_check: None,
-            health_check_port: None,
+            health_check_node_port: None,
             endpoints: BTreeMap::new(),
         }
     }

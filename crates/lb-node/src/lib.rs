@@ -1,7 +1,7 @@
-//! What a node does for its services: desired → compile → map image → apply → kernel, and the
-//! announcement of their addresses.
+//! The per-node part of Naru. It compiles the desired state into a map image, applies the image to
+//! the kernel, and announces the services' addresses.
 //!
-//! Only [`datapath`] speaks to BPF and may use `unsafe`.
+//! Only [`datapath`] accesses BPF, and only it may use `unsafe`.
 #![deny(unsafe_code)]
 
 pub mod announce;

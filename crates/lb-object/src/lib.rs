@@ -1,4 +1,4 @@
-//! The kernel program, compiled. Only programs depend on this crate and hand it to the datapath: a
-//! change of the kernel program compiles no library anew.
+//! The compiled eBPF datapath object. Only binaries depend on this crate and pass the object to the
+//! loader, so a change to the eBPF code does not recompile any library.
 
 include!(concat!(env!("OUT_DIR"), "/object.rs"));

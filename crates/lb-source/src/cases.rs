@@ -1,7 +1,8 @@
-//! Tables of cases for tests: one on each line, its fields parted by `|`.
+//! Parses tables of test cases: one case per line, with fields separated by `|`.
 
-/// The fields of each case. What is longer than a line goes on after a `\\` at its end.
-pub(crate) fn cases<const N: usize>(table: &str) -> impl Iterator<Item = [&str; N]> {
+/// Splits a table into the fields of each test case. In a string literal, a trailing `\\` continues
+/// a long case on the next line.
+pub(crate) fn parse_cases<const N: usize>(table: &str) -> impl Iterator<Item = [&str; N]> {
     let lines = table.trim().lines();
     lines.map(|line| {
         let fields: Vec<&str> = line.split(" | ").map(str::trim).collect();

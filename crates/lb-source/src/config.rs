@@ -1,4 +1,4 @@
-//! A configuration file for plain Linux.
+//! Parses Naru's own configuration file, for hosts without Kubernetes.
 //!
 //! ```yaml
 //! services:
@@ -6,8 +6,8 @@
 //!     frontend: 192.168.56.11:80     # …:53/udp
 //!     algorithm: maglev              # or round-robin, the default without `bgp`
 //!     maglev_slots: 65537            # optional
-//!     session_affinity: 3600         # optional: seconds that a client keeps its backend
-//!     source_ranges: [10.0.0.0/8]    # optional: the networks that may use it
+//!     session_affinity: 3600         # optional: affinity timeout in seconds
+//!     source_ranges: [10.0.0.0/8]    # optional: the allowed client networks
 //!     health_check:                  # optional, as are all its fields but the first
 //!       check: http:/healthz         # or tcp
 //!       interval: 2s
@@ -15,14 +15,14 @@
 //!       rise: 2
 //!       fall: 3
 //!       port: 8081
-//!     mode: dsr                      # optional: hand over to nodes that run naru too; or nat
+//!     mode: dsr                      # optional: direct server return via other naru nodes; or nat
 //!     backends:
 //!       - 10.0.0.11:8080
 //!       - {address: 10.0.0.12:8080, weight: 2, node: nuc02}
 //!       - {address: 10.0.0.13:8080, backup: true}  # used while no other backend is left
-//! nodes:                             # optional: who they are, on the same LAN
+//! nodes:                             # optional: the naru nodes on the same LAN
 //!   nuc02: 192.168.56.102
-//! bgp:                               # optional: routers that learn the addresses
+//! bgp:                               # optional: BGP peers to advertise the VIPs to
 //!   asn: 64512
 //!   routers:
 //!     - {address: 192.168.56.1, asn: 64513, password: ferry, bfd: true}
@@ -38,7 +38,8 @@ use std::{
 };
 
 use lb_model::{
-    Desired, HealthCheck, Node, Password, RouteAdvertisement, RouteAttributes, Router, Service,
+    BgpAdvertisementConfig, BgpPeerConfig, DesiredState, HealthCheck, Node, Password,
+    RouteAttributes, Service,
 };
 use serde::{
     Deserialize, Deserializer,
@@ -47,24 +48,24 @@ use serde::{
 use serde_saphyr::Spanned;
 
 use super::{
-    Findings, Origin, Outcome, health,
+    Diagnostics, LoadResult, Origin, health,
     metallb::bgp_config,
-    rules::{self, Objection},
+    rules::{self, ValidationError},
     standalone, text, yaml,
 };
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct File {
+struct ConfigDocument {
     services: Vec<Spanned<ServiceEntry>>,
     #[serde(default)]
     nodes: BTreeMap<String, Spanned<String>>,
-    bgp: Option<BgpEntry>,
+    bgp: Option<BgpSection>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct BgpEntry {
+struct BgpSection {
     asn: u32,
     routers: Vec<Spanned<RouterEntry>>,
     #[serde(default)]
@@ -84,55 +85,60 @@ struct RouterEntry {
     vrf: Option<String>,
 }
 
-impl BgpEntry {
-    /// Whom nodes speak to, and what they tell.
-    fn read(
+impl BgpSection {
+    /// Returns the BGP peers and the route advertisement settings, each by name.
+    fn translate(
         &self,
-        lines: &mut Lines<'_>,
+        reporter: &mut LineReporter<'_>,
     ) -> (
-        BTreeMap<String, Router>,
-        BTreeMap<String, RouteAdvertisement>,
+        BTreeMap<String, BgpPeerConfig>,
+        BTreeMap<String, BgpAdvertisementConfig>,
     ) {
         let routers = self.routers.iter().filter_map(|entry| {
             let router = &entry.value;
             let text = router.address.trim();
             let address = text.parse();
-            let address = address.or_else(|_| Ok(SocketAddr::new(text.parse()?, bgp_config::PORT)));
+            let address =
+                address.or_else(|_| Ok(SocketAddr::new(text.parse()?, bgp_config::BGP_PORT)));
             let address = address.map_err(|_: AddrParseError| {
                 let what = format!("`{text}` is not an address of a router");
-                Objection::new(what, "write it as 192.168.56.1, or 192.168.56.1:179")
+                ValidationError::new(what, "write it as 192.168.56.1, or 192.168.56.1:179")
             });
-            let read = Router {
+            let peer = BgpPeerConfig {
                 password: router.password.clone().map(Password),
-                detection: router.bfd.then_some(bgp_config::DETECTION),
+                bfd: router.bfd.then_some(bgp_config::DEFAULT_BFD_PROFILE),
                 multihop: router.multihop,
                 vrf: router.vrf.clone(),
-                ..bgp_config::plain(lines.read(entry, address)?, router.asn, self.asn)
+                ..bgp_config::peer_with_defaults(
+                    reporter.ok_or_report(entry, address)?,
+                    router.asn,
+                    self.asn,
+                )
             };
             let name = match &router.vrf {
                 Some(vrf) => format!("{text} vrf {vrf}"),
                 None => text.to_owned(),
             };
-            Some((name, read))
+            Some((name, peer))
         });
         let routers = routers.collect();
-        let communities = self.communities.iter().filter_map(|it| {
-            let community = bgp_config::community(&it.value).ok_or_else(|| {
-                let what = format!("`{}` is not a community", it.value);
-                Objection::new(what, "write it as 64512:7, or large:64512:1:2")
+        let communities = self.communities.iter().filter_map(|entry| {
+            let community = bgp_config::parse_community(&entry.value).ok_or_else(|| {
+                let what = format!("`{}` is not a community", entry.value);
+                ValidationError::new(what, "write it as 64512:7, or large:64512:1:2")
             });
-            lines.read(it, community)
+            reporter.ok_or_report(entry, community)
         });
-        let told = RouteAdvertisement {
-            unpooled: true,
-            lengths: [32, 128],
+        let settings = BgpAdvertisementConfig {
+            includes_unpooled: true,
+            aggregation_lengths: [32, 128],
             attributes: RouteAttributes {
                 communities: communities.collect(),
                 ..RouteAttributes::default()
             },
-            ..RouteAdvertisement::default()
+            ..BgpAdvertisementConfig::default()
         };
-        (routers, BTreeMap::from([("bgp".to_owned(), told)]))
+        (routers, BTreeMap::from([("bgp".to_owned(), settings)]))
     }
 }
 
@@ -147,14 +153,14 @@ struct ServiceEntry {
     #[serde(default)]
     source_ranges: Vec<Spanned<String>>,
     #[serde(alias = "healthCheck")]
-    health_check: Option<HealthEntry>,
+    health_check: Option<HealthCheckEntry>,
     mode: Option<Spanned<String>>,
     backends: Vec<Spanned<BackendEntry>>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct HealthEntry {
+struct HealthCheckEntry {
     check: Spanned<String>,
     interval: Option<Spanned<String>>,
     timeout: Option<Spanned<String>>,
@@ -163,28 +169,34 @@ struct HealthEntry {
     port: Option<Spanned<u32>>,
 }
 
-/// What is read of one object of the file: mistakes are told with their lines.
-struct Lines<'a> {
+/// Records the validation errors of one file entry with their line numbers.
+struct LineReporter<'a> {
     file: &'a Arc<str>,
-    object: &'a str,
-    findings: &'a mut Findings,
+    object_name: &'a str,
+    diagnostics: &'a mut Diagnostics,
 }
 
-impl Lines<'_> {
-    fn read<T, R>(&mut self, at: &Spanned<T>, read: Result<R, Objection>) -> Option<R> {
-        let origin = Origin::line(self.file, at.referenced.line());
-        self.findings.about(&origin, self.object).read(read)
+impl LineReporter<'_> {
+    fn ok_or_report<T, R>(
+        &mut self,
+        spanned: &Spanned<T>,
+        result: Result<R, ValidationError>,
+    ) -> Option<R> {
+        let origin = Origin::at_line(self.file, spanned.referenced.line());
+        self.diagnostics
+            .reporter_for(&origin, self.object_name)
+            .ok_or_report(result)
     }
 }
 
-impl HealthEntry {
-    fn read(&self, frontend: &str, lines: &mut Lines<'_>) -> HealthCheck {
+impl HealthCheckEntry {
+    fn translate(&self, frontend: &str, reporter: &mut LineReporter<'_>) -> HealthCheck {
         let mut check = HealthCheck::default();
-        let probe = lines.read(&self.check, health::probe(&self.check.value));
+        let probe = reporter.ok_or_report(&self.check, health::parse_probe(&self.check.value));
         check.probe = probe.unwrap_or_default();
         for (key, text) in [("interval", &self.interval), ("timeout", &self.timeout)] {
-            if let Some(it) = text {
-                lines.read(it, health::set(&mut check, key, &it.value));
+            if let Some(text) = text {
+                reporter.ok_or_report(text, health::set_option(&mut check, key, &text.value));
             }
         }
         let numbers = [
@@ -193,39 +205,45 @@ impl HealthEntry {
             ("port", &self.port),
         ];
         for (key, number) in numbers {
-            if let Some(it) = number {
-                lines.read(it, health::set(&mut check, key, &it.value.to_string()));
+            if let Some(number) = number {
+                reporter.ok_or_report(
+                    number,
+                    health::set_option(&mut check, key, &number.value.to_string()),
+                );
             }
         }
-        if let Ok(frontend) = rules::frontend(frontend) {
-            lines.read(&self.check, health::fits(&check, frontend.protocol));
+        if let Ok(frontend) = rules::parse_frontend(frontend) {
+            reporter.ok_or_report(
+                &self.check,
+                health::validate_protocol(&check, frontend.protocol),
+            );
         }
         check
     }
 }
 
-/// `10.0.0.11:8080`, or a mapping with a weight.
+/// A backend in the file: either `10.0.0.11:8080`, or a mapping with options.
 #[derive(Deserialize)]
 #[serde(remote = "Self", deny_unknown_fields)]
 struct BackendEntry {
     address: String,
-    #[serde(default = "one")]
+    #[serde(default = "default_weight")]
     weight: u32,
     node: Option<String>,
     #[serde(default)]
     backup: bool,
 }
 
-fn one() -> u32 {
+fn default_weight() -> u32 {
     1
 }
 
-// An untagged enum would answer every mistake with "matches no variant".
+// An untagged enum would report every error as "matches no variant".
 impl<'de> Deserialize<'de> for BackendEntry {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Either;
+        struct BackendVisitor;
 
-        impl<'de> Visitor<'de> for Either {
+        impl<'de> Visitor<'de> for BackendVisitor {
             type Value = BackendEntry;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -246,131 +264,145 @@ impl<'de> Deserialize<'de> for BackendEntry {
             }
         }
 
-        deserializer.deserialize_any(Either)
+        deserializer.deserialize_any(BackendVisitor)
     }
 }
 
-/// Reads the file.
-pub fn load(path: &Path) -> Outcome {
+/// Loads and validates the configuration file at `path`.
+pub fn load(path: &Path) -> LoadResult {
     let file = path.display().to_string();
-    match text::contents(path) {
-        Ok(text) => read(&file, &text),
+    match text::read_text_file(path) {
+        Ok(text) => parse_config(&file, &text),
         Err(error) => {
-            let mut findings = Findings::default();
-            findings.problem(
-                &Origin::file(&file),
+            let mut diagnostics = Diagnostics::default();
+            diagnostics.add_problem(
+                &Origin::whole_file(&file),
                 "",
                 format!("the file cannot be read: {error}"),
                 "name a text file that exists and that naru may read",
             );
-            findings.outcome(Desired::default())
+            diagnostics.into_result(DesiredState::default())
         }
     }
 }
 
-fn read(file: &str, text: &str) -> Outcome {
-    let mut findings = Findings::default();
+fn parse_config(file: &str, text: &str) -> LoadResult {
+    let mut diagnostics = Diagnostics::default();
     let file: Arc<str> = Arc::from(file);
-    let parsed: File = match yaml::parse_public(text, 1) {
+    let parsed: ConfigDocument = match yaml::parse_with_snippet(text, 1) {
         Ok(parsed) => parsed,
         Err(error) => {
-            let origin = Origin::line(&file, error.line.unwrap_or(0));
+            let origin = Origin::at_line(&file, error.line.unwrap_or(0));
             let remedy = "below `services:` write `- {frontend: 192.168.56.11:80, backends: [10.0.0.11:8080]}`";
-            findings.problem(&origin, "", error.what, remedy);
-            return findings.outcome(Desired::default());
+            diagnostics.add_problem(&origin, "", error.message, remedy);
+            return diagnostics.into_result(DesiredState::default());
         }
     };
     let nodes = parsed.nodes.into_iter().filter_map(|(name, address)| {
         let ip = address.value.trim().parse().map_err(|_| {
             let what = format!("`{}` is not an IP address", address.value);
-            Objection::new(
+            ValidationError::new(
                 what,
                 "write this node's own address on the LAN, such as 192.168.56.102",
             )
         });
-        let mut lines = Lines {
+        let mut reporter = LineReporter {
             file: &file,
-            object: &format!("node {name}"),
-            findings: &mut findings,
+            object_name: &format!("node {name}"),
+            diagnostics: &mut diagnostics,
         };
         let node = Node {
-            addresses: BTreeSet::from([lines.read(&address, ip)?]),
+            addresses: BTreeSet::from([reporter.ok_or_report(&address, ip)?]),
             ..Node::default()
         };
         Some((name, node))
     });
     let nodes = nodes.collect();
     let services = parsed.services.into_iter();
-    let entries = services.filter_map(|service| entry(&file, service, &mut findings));
+    let entries = services.filter_map(|service| parse_service(&file, service, &mut diagnostics));
     let entries = entries.collect();
     let (routers, routes) = match &parsed.bgp {
-        Some(bgp) => bgp.read(&mut Lines {
+        Some(bgp) => bgp.translate(&mut LineReporter {
             file: &file,
-            object: "bgp",
-            findings: &mut findings,
+            object_name: "bgp",
+            diagnostics: &mut diagnostics,
         }),
         None => Default::default(),
     };
-    let mut loaded = standalone::translate(entries, nodes, findings)?;
-    (loaded.desired.routers, loaded.desired.routes) = (routers, routes);
+    let mut loaded = standalone::build_desired_state(entries, nodes, diagnostics)?;
+    (loaded.desired.bgp_peers, loaded.desired.bgp_advertisements) = (routers, routes);
     Ok(loaded)
 }
 
-/// One service of the file; `None` where its frontend is invalid.
-fn entry(
+/// Parses one service of the file. Returns `None` if its frontend is invalid.
+fn parse_service(
     file: &Arc<str>,
     service: Spanned<ServiceEntry>,
-    findings: &mut Findings,
-) -> Option<standalone::Entry> {
-    let origin = Origin::line(file, service.referenced.line());
+    diagnostics: &mut Diagnostics,
+) -> Option<standalone::ServiceDefinition> {
+    let origin = Origin::at_line(file, service.referenced.line());
     let service = service.value;
     let name = service.name.as_ref().unwrap_or(&service.frontend.value);
-    let lines = &mut Lines {
+    let reporter = &mut LineReporter {
         file,
-        object: &format!("service {name}"),
-        findings,
+        object_name: &format!("service {name}"),
+        diagnostics,
     };
-    let mut read = Service::default();
-    if let Some(it) = &service.algorithm {
-        let algorithm = lines.read(it, rules::algorithm(&it.value));
-        read.algorithm = algorithm.unwrap_or_default();
-        read.chosen.algorithm = true;
+    let mut parsed = Service::default();
+    if let Some(field) = &service.algorithm {
+        let algorithm = reporter.ok_or_report(field, rules::parse_algorithm(&field.value));
+        parsed.algorithm = algorithm.unwrap_or_default();
+        parsed.explicit.algorithm = true;
     }
-    if let Some(it) = &service.mode {
-        let mode = lines.read(it, rules::mode(&it.value));
-        read.elsewhere = mode.unwrap_or(read.elsewhere);
-        read.chosen.mode = true;
+    if let Some(field) = &service.mode {
+        let mode = reporter.ok_or_report(field, rules::parse_mode(&field.value));
+        parsed.remote_mode = mode.unwrap_or(parsed.remote_mode);
+        parsed.explicit.mode = true;
     }
-    if let Some(it) = &service.maglev_slots {
-        let slots = lines.read(it, rules::maglev_slots(it.value));
-        read.maglev_slots = slots.unwrap_or(read.maglev_slots);
+    if let Some(field) = &service.maglev_slots {
+        let slots = reporter.ok_or_report(field, rules::validate_maglev_slots(field.value));
+        parsed.maglev_slots = slots.unwrap_or(parsed.maglev_slots);
     }
-    if let Some(it) = &service.session_affinity {
-        read.affinity = lines.read(it, rules::affinity(it.value));
+    if let Some(field) = &service.session_affinity {
+        parsed.affinity_timeout =
+            reporter.ok_or_report(field, rules::validate_affinity(field.value));
     }
     let ranges = service.source_ranges.iter();
-    let ranges = ranges.filter_map(|it| lines.read(it, rules::network(&it.value)));
-    read.source_ranges = rules::networks(ranges.collect());
+    let ranges =
+        ranges.filter_map(|range| reporter.ok_or_report(range, rules::parse_cidr(&range.value)));
+    parsed.source_ranges = rules::normalize_cidrs(ranges.collect());
     let check = service.health_check.as_ref();
-    read.health_check = check.map(|it| it.read(&service.frontend.value, lines));
-    let backends = service.backends.iter().filter_map(|it| {
-        let backend = &it.value;
-        let weight = rules::weight(&backend.weight.to_string());
-        let addr = rules::backend(&backend.address);
-        let (addr, weight) = lines.read(it, addr.and_then(|addr| Ok((addr, weight?))))?;
-        let endpoint = standalone::endpoint(weight, backend.backup, backend.node.clone());
-        Some((Origin::line(file, it.referenced.line()), addr, endpoint))
+    parsed.health_check = check.map(|check| check.translate(&service.frontend.value, reporter));
+    let backends = service.backends.iter().filter_map(|entry| {
+        let backend = &entry.value;
+        let weight = rules::parse_weight(&backend.weight.to_string());
+        let addr = rules::parse_backend(&backend.address);
+        let (addr, weight) =
+            reporter.ok_or_report(entry, addr.and_then(|addr| Ok((addr, weight?))))?;
+        let endpoint = standalone::new_endpoint(weight, backend.backup, backend.node.clone());
+        Some((
+            Origin::at_line(file, entry.referenced.line()),
+            addr,
+            endpoint,
+        ))
     });
     let backends = backends.collect();
-    if service.name.as_ref().is_some_and(|it| it.trim().is_empty()) {
-        let objection = Objection::new("its name is empty", "write one, or leave it out");
-        lines.read(&service.frontend, Err::<(), _>(objection));
+    if service
+        .name
+        .as_ref()
+        .is_some_and(|name| name.trim().is_empty())
+    {
+        let error = ValidationError::new("its name is empty", "write one, or leave it out");
+        reporter.ok_or_report(&service.frontend, Err::<(), _>(error));
     }
-    Some(standalone::Entry {
+    Some(standalone::ServiceDefinition {
         origin,
-        frontend: lines.read(&service.frontend, rules::frontend(&service.frontend.value))?,
+        frontend: reporter.ok_or_report(
+            &service.frontend,
+            rules::parse_frontend(&service.frontend.value),
+        )?,
         name: service.name,
-        service: read,
+        settings: parsed,
         backends,
     })
 }
@@ -378,12 +410,12 @@ fn entry(
 #[cfg(test)]
 mod tests {
     use lb_common::Algorithm;
-    use lb_model::Condition;
+    use lb_model::EndpointCondition;
 
     use super::*;
 
     #[test]
-    fn the_example_of_the_documentation_is_read() {
+    fn the_example_in_the_module_documentation_parses() {
         let example: String = include_str!("config.rs")
             .lines()
             .skip_while(|line| *line != "//! ```yaml")
@@ -391,7 +423,7 @@ mod tests {
             .take_while(|line| *line != "//! ```")
             .map(|line| format!("{}\n", line.trim_start_matches("//! ")))
             .collect();
-        let loaded = read("naru.yaml", &example).expect("valid");
+        let loaded = parse_config("naru.yaml", &example).expect("valid");
         let (name, service) = loaded.desired.services.iter().next().expect("one");
         assert_eq!(name.0, "-/web:80");
         assert_eq!(service.algorithm, Algorithm::Maglev);
@@ -400,24 +432,27 @@ mod tests {
         let backup = service
             .endpoints
             .values()
-            .map(|e| e.condition == Condition::Backup);
+            .map(|e| e.condition == EndpointCondition::Backup);
         assert_eq!(backup.collect::<Vec<_>>(), [false, false, true]);
         let check = service.health_check.as_ref().map(ToString::to_string);
         assert_eq!(
             check.as_deref(),
             Some("http:/healthz port=8081 interval=2000ms timeout=1000ms rise=2 fall=3")
         );
-        assert_eq!(service.affinity.map(|it| it.as_secs()), Some(3600));
-        assert_eq!(service.source_ranges, ["10.0.0.0/8".parse().expect("net")]);
-        let (router, told) = (
-            &loaded.desired.routers["192.168.56.1"],
-            &loaded.desired.routes["bgp"],
+        assert_eq!(
+            service.affinity_timeout.map(|ttl| ttl.as_secs()),
+            Some(3600)
         );
-        assert!(router.address.port() == 179 && router.detection.is_some() && told.unpooled);
+        assert_eq!(service.source_ranges, ["10.0.0.0/8".parse().expect("net")]);
+        let (router, route) = (
+            &loaded.desired.bgp_peers["192.168.56.1"],
+            &loaded.desired.bgp_advertisements["bgp"],
+        );
+        assert!(router.address.port() == 179 && router.bfd.is_some() && route.includes_unpooled);
     }
 
     #[test]
-    fn every_mistake_is_named_with_its_line() {
+    fn every_error_is_reported_with_its_line_number() {
         let text = "\
 services:
   - frontend: 192.168.56.11:80
@@ -436,7 +471,7 @@ services:
   - frontend: 192.168.56.11:80
     backends: []
 ";
-        let error = read("naru.yaml", text).expect_err("refused");
+        let error = parse_config("naru.yaml", text).expect_err("refused");
         insta::assert_snapshot!(error, @r"
         naru.yaml:3: service 192.168.56.11:80: an affinity of 0 seconds is out of range; use a number from 1 to 86400
         naru.yaml:4: service 192.168.56.11:80: `10.0.0.1` is not a network; write it as 10.0.0.1/32
@@ -452,29 +487,33 @@ services:
     }
 
     #[test]
-    fn an_emptied_file_is_no_file_without_services() {
-        // As a writer leaves it for a moment that truncates first.
+    fn an_empty_file_is_rejected_but_an_empty_service_list_is_valid() {
+        // A writer that truncates the file first leaves it empty for a moment.
         for text in ["", "\n", "# all gone\n"] {
-            assert!(read("naru.yaml", text).is_err(), "{text:?}");
+            assert!(parse_config("naru.yaml", text).is_err(), "{text:?}");
         }
-        let empty = read("naru.yaml", "services: []\n").expect("valid");
+        let empty = parse_config("naru.yaml", "services: []\n").expect("valid");
         assert!(empty.desired.services.is_empty());
     }
 
     #[test]
-    fn an_unknown_field_is_refused() {
+    fn an_unknown_field_is_rejected_with_a_suggestion() {
         let text = "services:\n- frontend: 192.168.56.11:80\n  backend: []\n  backends: []\n";
-        let error = read("naru.yaml", text).expect_err("refused").to_string();
+        let error = parse_config("naru.yaml", text)
+            .expect_err("refused")
+            .to_string();
         insta::assert_snapshot!(error, @"naru.yaml:3: unknown field `backend` (did you mean `backends`?), in `backend: []`; below `services:` write `- {frontend: 192.168.56.11:80, backends: [10.0.0.11:8080]}`");
         let text = "services:\n- frontend: 192.168.56.11:80\n  backends:\n  - {adress: x}\n";
-        let error = read("naru.yaml", text).expect_err("refused").to_string();
+        let error = parse_config("naru.yaml", text)
+            .expect_err("refused")
+            .to_string();
         insta::assert_snapshot!(error, @"naru.yaml:4: unknown field `adress` (did you mean `address`?), in `- {adress: x}`; below `services:` write `- {frontend: 192.168.56.11:80, backends: [10.0.0.11:8080]}`");
     }
 
     proptest::proptest! {
         #[test]
-        fn no_text_makes_it_panic(text in "(services|frontend|backends|[ \n:\\-\\[\\]{}&*!a-z0-9./])*") {
-            let _ = read("naru.yaml", &text);
+        fn arbitrary_config_text_does_not_panic_the_parser(text in "(services|frontend|backends|[ \n:\\-\\[\\]{}&*!a-z0-9./])*") {
+            let _ = parse_config("naru.yaml", &text);
         }
     }
 }

@@ -1,83 +1,84 @@
-//! A file's text → its YAML documents.
+//! Splits the text of a file into YAML documents.
 
 use serde::de::IgnoredAny;
 use serde_json::Deserializer;
 
-/// A document as it stands in its file.
+/// One YAML document, with its position in the file.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Document<'a> {
-    /// Its text, the `---` before it included.
+    /// The text of the document, including a leading `---` marker.
     pub(crate) text: &'a str,
-    /// Line of the file, from 1, on which `text` begins.
-    pub(crate) line: u64,
-    /// Line of the file on which its content begins.
-    pub(crate) content: u64,
+    /// The 1-based line of the file on which `text` starts.
+    pub(crate) start_line: u64,
+    /// The first line of the file that holds content of this document, after markers and comments.
+    pub(crate) content_line: u64,
 }
 
-/// Splits a file at YAML's document markers, and where objects in JSON follow each other without one.
-/// What is empty is left out.
+/// Splits a file at YAML document markers and between concatenated JSON objects. Skips empty
+/// documents.
 ///
-/// A marker can stand nowhere but at the start of a line, and nothing else can start
-/// a line so (YAML 1.2.2 section 9.1.2), so an error of one document leaves the
-/// others readable and knows its line.
-pub(crate) fn split(text: &str) -> Vec<Document<'_>> {
-    let documents = by_markers(text).into_iter();
-    documents.flat_map(objects_in_json).collect()
+/// A marker can occur only at the start of a line, and no other line can start with `---` (YAML
+/// 1.2.2, section 9.1.2). A syntax error in one document therefore does not affect the others, and
+/// its line number is known.
+pub(crate) fn split_documents(text: &str) -> Vec<Document<'_>> {
+    let documents = split_at_markers(text).into_iter();
+    documents.flat_map(split_json_objects).collect()
 }
 
-fn by_markers(text: &str) -> Vec<Document<'_>> {
+fn split_at_markers(text: &str) -> Vec<Document<'_>> {
     let mut documents = Vec::new();
     let mut start = (0, 1);
-    let mut at = 0;
+    let mut offset = 0;
     for (line, content) in (1..).zip(text.split_inclusive('\n')) {
-        if at > start.0 && is_marker(content) {
-            documents.extend(document(&text[start.0..at], start.1));
-            start = (at, line);
+        if offset > start.0 && is_document_marker(content) {
+            documents.extend(non_empty_document(&text[start.0..offset], start.1));
+            start = (offset, line);
         }
-        at += content.len();
+        offset += content.len();
     }
-    documents.extend(document(&text[start.0..], start.1));
+    documents.extend(non_empty_document(&text[start.0..], start.1));
     documents
 }
 
-/// The objects of a document that says several in JSON, and any other as it is.
-fn objects_in_json(document: Document<'_>) -> Vec<Document<'_>> {
+/// Splits a document of concatenated JSON objects into one document per object. Returns any other
+/// document unchanged.
+fn split_json_objects(document: Document<'_>) -> Vec<Document<'_>> {
     let text = document.text;
     if !text.trim_start().starts_with('{') {
         return vec![document];
     }
     let mut objects = Deserializer::from_str(text).into_iter::<IgnoredAny>();
-    let (mut found, mut start, mut line) = (Vec::new(), 0, document.line);
+    let (mut documents, mut start, mut line) = (Vec::new(), 0, document.start_line);
     while let Some(object) = objects.next() {
-        // Perhaps it is YAML, which begins like that too.
+        // The text may be a YAML flow mapping, which also starts with `{`.
         if object.is_err() {
             return vec![document];
         }
         let end = objects.byte_offset();
         let text = &text[start..end];
-        found.extend(self::document(text, line));
+        documents.extend(non_empty_document(text, line));
         line += text.matches('\n').count() as u64;
         start = end;
     }
-    found
+    documents
 }
 
-fn is_marker(line: &str) -> bool {
+fn is_document_marker(line: &str) -> bool {
     line.strip_prefix("---")
         .is_some_and(|rest| rest.is_empty() || rest.starts_with([' ', '\t', '\r', '\n']))
 }
 
-/// The document that begins on `line`, if it says anything.
-fn document(text: &str, line: u64) -> Option<Document<'_>> {
-    let says_something = |line: &str| {
+/// Returns the document that starts on `line`, or `None` if `text` has no content.
+fn non_empty_document(text: &str, line: u64) -> Option<Document<'_>> {
+    let has_content = |line: &str| {
         let line = line.strip_prefix("---").unwrap_or(line).trim();
         !line.is_empty() && !line.starts_with(['#', '%']) && line != "..."
     };
-    let skipped = text.lines().position(says_something)?;
+    let skipped = text.lines().position(has_content)?;
     Some(Document {
         text,
-        line,
-        content: line + skipped as u64,
+        start_line: line,
+        content_line: line + skipped as u64,
     })
 }
 
@@ -85,19 +86,28 @@ fn document(text: &str, line: u64) -> Option<Document<'_>> {
 mod tests {
     use super::*;
 
-    fn starts(text: &str) -> Vec<(u64, u64)> {
-        split(text).iter().map(|d| (d.line, d.content)).collect()
+    fn start_and_content_lines(text: &str) -> Vec<(u64, u64)> {
+        split_documents(text)
+            .iter()
+            .map(|d| (d.start_line, d.content_line))
+            .collect()
     }
 
     #[test]
-    fn documents_know_their_lines() {
-        assert_eq!(starts("a: 1\n---\n# c\n\nb: 2\n"), [(1, 1), (2, 5)]);
-        assert_eq!(starts("---\na: 1\n--- # next\nb: 2"), [(1, 2), (3, 4)]);
+    fn split_documents_have_correct_line_numbers() {
         assert_eq!(
-            starts("--- {a: 1}\r\n---\r\n---\r\nb: 1\r\n"),
+            start_and_content_lines("a: 1\n---\n# c\n\nb: 2\n"),
+            [(1, 1), (2, 5)]
+        );
+        assert_eq!(
+            start_and_content_lines("---\na: 1\n--- # next\nb: 2"),
+            [(1, 2), (3, 4)]
+        );
+        assert_eq!(
+            start_and_content_lines("--- {a: 1}\r\n---\r\n---\r\nb: 1\r\n"),
             [(1, 1), (3, 4)]
         );
-        assert_eq!(starts("# only\n---\n---\n...\n"), []);
-        assert_eq!(starts("a: |\n  ---\n----\n"), [(1, 1)]);
+        assert_eq!(start_and_content_lines("# only\n---\n---\n...\n"), []);
+        assert_eq!(start_and_content_lines("a: |\n  ---\n----\n"), [(1, 1)]);
     }
 }

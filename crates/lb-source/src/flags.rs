@@ -1,20 +1,20 @@
-//! `--vip` and `--backend`: a service in one line.
+//! Defines services from the command-line flags `--vip` and `--backend`.
 
 use std::{collections::BTreeMap, net::SocketAddr, str::FromStr};
 
 use lb_common::Algorithm;
 use lb_model::{Frontend, Service};
 
-use super::{Findings, Origin, Outcome, rules, standalone};
+use super::{Diagnostics, LoadResult, Origin, rules, standalone};
 
-/// What the flags ask for: every `--vip` with all backends behind it.
+/// The services defined by flags. Every `--vip` forwards to all of the backends.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Flags {
-    /// `--vip`, repeated.
+    /// The values of all `--vip` flags.
     pub vips: Vec<Vip>,
-    /// `--backend`, repeated.
+    /// The values of all `--backend` flags.
     pub backends: Vec<Backend>,
-    /// `--algorithm`.
+    /// The load-balancing algorithm selected by `--algorithm`.
     pub algorithm: Algorithm,
 }
 
@@ -25,15 +25,15 @@ pub struct Vip(pub Frontend);
 /// The value of `--backend`: `IP:PORT`, `IP:PORT=WEIGHT`, or `IP:PORT=backup`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Backend {
-    /// Where it listens.
+    /// The IP address and port that the backend listens on.
     pub addr: SocketAddr,
-    /// Its share of new flows, 1 unless said otherwise.
+    /// The backend's relative share of new flows. Defaults to 1.
     pub weight: u32,
-    /// Whether it serves only where no other one does.
+    /// Whether the backend is used only when no regular backend is available.
     pub backup: bool,
 }
 
-/// A value that is not what its flag asks for.
+/// The error for an invalid value of `--vip` or `--backend`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct FlagError(String);
@@ -42,7 +42,7 @@ impl FromStr for Vip {
     type Err = FlagError;
 
     fn from_str(text: &str) -> Result<Self, FlagError> {
-        rules::frontend(text).map(Self).map_err(told)
+        rules::parse_frontend(text).map(Self).map_err(to_flag_error)
     }
 }
 
@@ -52,10 +52,14 @@ impl FromStr for Backend {
     fn from_str(text: &str) -> Result<Self, FlagError> {
         let (addr, weight, backup) = match text.split_once('=') {
             Some((addr, "backup")) => (addr, 1, true),
-            Some((addr, weight)) => (addr, rules::weight(weight).map_err(told)?, false),
+            Some((addr, weight)) => (
+                addr,
+                rules::parse_weight(weight).map_err(to_flag_error)?,
+                false,
+            ),
             None => (text, 1, false),
         };
-        let addr = rules::backend(addr).map_err(told)?;
+        let addr = rules::parse_backend(addr).map_err(to_flag_error)?;
         Ok(Self {
             addr,
             weight,
@@ -64,39 +68,39 @@ impl FromStr for Backend {
     }
 }
 
-fn told(objection: rules::Objection) -> FlagError {
-    FlagError(objection.to_string())
+fn to_flag_error(error: rules::ValidationError) -> FlagError {
+    FlagError(error.to_string())
 }
 
 impl Flags {
-    /// What the flags ask for.
-    pub fn desired(&self) -> Outcome {
-        let backends = self.backends.iter().map(|it| {
-            let endpoint = standalone::endpoint(it.weight, it.backup, None);
-            (Origin::CommandLine, it.addr, endpoint)
+    /// Validates the flags and translates them into the desired state.
+    pub fn load(&self) -> LoadResult {
+        let backends = self.backends.iter().map(|backend| {
+            let endpoint = standalone::new_endpoint(backend.weight, backend.backup, None);
+            (Origin::CommandLine, backend.addr, endpoint)
         });
-        let entry = |vip: &Vip| standalone::Entry {
+        let entry = |vip: &Vip| standalone::ServiceDefinition {
             origin: Origin::CommandLine,
             name: None,
             frontend: vip.0,
-            service: Service {
+            settings: Service {
                 algorithm: self.algorithm,
                 ..Service::default()
             },
             backends: backends.clone().collect(),
         };
         let entries = self.vips.iter().map(entry).collect();
-        standalone::translate(entries, BTreeMap::new(), Findings::default())
+        standalone::build_desired_state(entries, BTreeMap::new(), Diagnostics::default())
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use lb_model::Condition;
+    use lb_model::EndpointCondition;
 
     use super::*;
 
-    fn flags(vips: &[&str], backends: &[&str]) -> Flags {
+    fn parse_flags(vips: &[&str], backends: &[&str]) -> Flags {
         Flags {
             vips: vips.iter().map(|v| v.parse().expect("vip")).collect(),
             backends: backends
@@ -108,12 +112,12 @@ mod tests {
     }
 
     #[test]
-    fn all_virtual_ips_share_the_backends() {
-        let flags = flags(
+    fn every_vip_flag_gets_all_backends() {
+        let flags = parse_flags(
             &["192.168.56.11:53", "192.168.56.11:53/udp"],
             &["10.0.0.11:53", "10.0.0.12:53=3"],
         );
-        let desired = flags.desired().expect("valid").desired;
+        let desired = flags.load().expect("valid").desired;
         let names: Vec<_> = desired.services.keys().map(ToString::to_string).collect();
         assert_eq!(names, ["-/192.168.56.11:53", "-/192.168.56.11:53/udp"]);
         for service in desired.services.values() {
@@ -123,34 +127,37 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_is_marked() {
-        let flags = flags(
+    fn a_backend_flag_with_backup_becomes_a_backup_endpoint() {
+        let flags = parse_flags(
             &["192.168.56.11:80"],
             &["10.0.0.11:80", "10.0.0.12:80=backup"],
         );
-        let desired = flags.desired().expect("valid").desired;
+        let desired = flags.load().expect("valid").desired;
         let endpoints = desired
             .services
             .values()
-            .flat_map(|it| it.endpoints.values());
-        let conditions: Vec<_> = endpoints.map(|it| it.condition).collect();
-        assert_eq!(conditions, [Condition::Ready, Condition::Backup]);
+            .flat_map(|service| service.endpoints.values());
+        let conditions: Vec<_> = endpoints.map(|endpoint| endpoint.condition).collect();
+        assert_eq!(
+            conditions,
+            [EndpointCondition::Ready, EndpointCondition::Backup]
+        );
     }
 
     #[test]
-    fn mistakes_are_explained() {
-        let says = |text: &str| text.parse::<Backend>().expect_err("refused").to_string();
+    fn invalid_backend_flags_are_rejected_with_a_remedy() {
+        let error_for = |text: &str| text.parse::<Backend>().expect_err("refused").to_string();
         assert_eq!(
-            says("10.0.0.11"),
+            error_for("10.0.0.11"),
             "10.0.0.11: the port is missing; write 10.0.0.11:8080"
         );
         assert_eq!(
-            says("10.0.0.11:80=x"),
+            error_for("10.0.0.11:80=x"),
             "`x` is not a weight; use a number from 0 (takes no new flows) to 1000"
         );
-        let twice = flags(&["192.168.56.11:80"], &["10.0.0.1:80", "10.0.0.1:80"]).desired();
+        let duplicate = parse_flags(&["192.168.56.11:80"], &["10.0.0.1:80", "10.0.0.1:80"]).load();
         assert_eq!(
-            twice.expect_err("refused").to_string(),
+            duplicate.expect_err("refused").to_string(),
             "command line: service 192.168.56.11:80/tcp: backend 10.0.0.1:80 is named twice; \
              name it once, with a larger weight if it is to get more flows"
         );

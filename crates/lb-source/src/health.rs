@@ -1,4 +1,4 @@
-//! Health checks as people write them: `http:/healthz interval=2s timeout=1s rise=2 fall=3`.
+//! Parses health check specifications such as `http:/healthz interval=2s timeout=1s rise=2 fall=3`.
 
 use std::time::Duration;
 
@@ -7,74 +7,78 @@ use lb_model::{HealthCheck, HealthProbe};
 
 use super::{
     duration::parse_duration,
-    rules::{self, Objection},
+    rules::{self, ValidationError},
 };
 
 const EXAMPLE: &str = "write it as http:/healthz interval=2s timeout=1s rise=2 fall=3 port=8080";
 
-/// The most checks in a row that one may ask for.
-const MAX_COUNT: u32 = 100;
+/// Maximum value of `rise` and `fall`, the numbers of consecutive check results.
+const MAX_THRESHOLD: u32 = 100;
 
-/// Reads a check in one line: what is asked, then options in any order.
-pub(crate) fn read(text: &str) -> Result<HealthCheck, Objection> {
+/// Parses a one-line health check: the probe, followed by options in any order.
+pub(crate) fn parse_health_check(text: &str) -> Result<HealthCheck, ValidationError> {
     let mut words = text.split_whitespace();
     let Some(first) = words.next() else {
-        return Err(Objection::new("it is empty", EXAMPLE));
+        return Err(ValidationError::new("it is empty", EXAMPLE));
     };
     let mut check = HealthCheck {
-        probe: probe(first)?,
+        probe: parse_probe(first)?,
         ..HealthCheck::default()
     };
     let mut seen = Vec::new();
     for word in words {
         let Some((key, value)) = word.split_once('=') else {
-            return Err(Objection::new(
+            return Err(ValidationError::new(
                 format!("`{word}` is not OPTION=VALUE"),
                 EXAMPLE,
             ));
         };
         if seen.contains(&key) {
-            return Err(Objection::new(
+            return Err(ValidationError::new(
                 format!("{key} is given twice"),
                 "give it once",
             ));
         }
         seen.push(key);
-        set(&mut check, key, value)?;
+        set_option(&mut check, key, value)?;
     }
     Ok(check)
 }
 
-/// Reads what is asked: `tcp`, or `http:/path`.
-pub(crate) fn probe(text: &str) -> Result<HealthProbe, Objection> {
+/// Parses the probe of a health check: `tcp` or `http:/path`.
+pub(crate) fn parse_probe(text: &str) -> Result<HealthProbe, ValidationError> {
     if text == "tcp" {
         return Ok(HealthProbe::Tcp);
     }
-    let refused = |what: String| Objection::new(what, "write tcp, or http:/path");
+    let invalid = |message: String| ValidationError::new(message, "write tcp, or http:/path");
     let Some(path) = text.strip_prefix("http:") else {
-        return Err(refused(format!("`{text}` is not a kind of health check")));
+        return Err(invalid(format!("`{text}` is not a kind of health check")));
     };
-    // What is no part of a request line: `http://host/path` among others.
-    let plain = path.bytes().all(|byte| byte.is_ascii_graphic());
-    if !path.starts_with('/') || path.starts_with("//") || path.contains('#') || !plain {
-        return Err(refused(format!("`{path}` is not a path")));
+    // Reject anything that is not a plain request path, such as `http://host/path`.
+    let is_printable = path.bytes().all(|byte| byte.is_ascii_graphic());
+    if !path.starts_with('/') || path.starts_with("//") || path.contains('#') || !is_printable {
+        return Err(invalid(format!("`{path}` is not a path")));
     }
     Ok(HealthProbe::Http {
         path: path.to_owned(),
     })
 }
 
-/// Takes over one option.
-pub(crate) fn set(check: &mut HealthCheck, key: &str, value: &str) -> Result<(), Objection> {
+/// Parses one `key=value` option and sets it in `check`.
+pub(crate) fn set_option(
+    check: &mut HealthCheck,
+    key: &str,
+    value: &str,
+) -> Result<(), ValidationError> {
     let (second, minute) = (Duration::from_secs(1), Duration::from_secs(60));
     match key {
-        "interval" => check.interval = span(value, second / 10, 60 * minute)?,
-        "timeout" => check.timeout = span(value, second / 100, minute)?,
-        "rise" => check.rise = count(value)?,
-        "fall" => check.fall = count(value)?,
-        "port" => check.port = Some(port(value)?),
+        "interval" => check.interval = parse_bounded_duration(value, second / 10, 60 * minute)?,
+        "timeout" => check.timeout = parse_bounded_duration(value, second / 100, minute)?,
+        "rise" => check.rise = parse_threshold(value)?,
+        "fall" => check.fall = parse_threshold(value)?,
+        "port" => check.port = Some(parse_port(value)?),
         other => {
-            return Err(Objection::new(
+            return Err(ValidationError::new(
                 format!("`{other}` is not an option of a health check"),
                 "use interval, timeout, rise, fall or port",
             ));
@@ -83,41 +87,49 @@ pub(crate) fn set(check: &mut HealthCheck, key: &str, value: &str) -> Result<(),
     Ok(())
 }
 
-/// Refuses a check that a service of this protocol cannot have.
-pub(crate) fn fits(check: &HealthCheck, protocol: Protocol) -> Result<(), Objection> {
+/// Rejects a health check of a non-TCP service unless the check specifies a TCP port to probe.
+pub(crate) fn validate_protocol(
+    check: &HealthCheck,
+    protocol: Protocol,
+) -> Result<(), ValidationError> {
     if protocol == Protocol::Tcp || check.port.is_some() {
         return Ok(());
     }
-    Err(Objection::new(
+    Err(ValidationError::new(
         format!("a health check of {protocol} endpoints needs a TCP port"),
         "add port=NUMBER",
     ))
 }
 
-fn port(text: &str) -> Result<u16, Objection> {
+fn parse_port(text: &str) -> Result<u16, ValidationError> {
     let number = text.parse().unwrap_or(0);
-    rules::port(number)
-        .map_err(|it| Objection::new(format!("port `{text}` does not exist"), it.remedy))
+    rules::validate_port(number).map_err(|error| {
+        ValidationError::new(format!("port `{text}` does not exist"), error.remedy)
+    })
 }
 
-fn count(text: &str) -> Result<u32, Objection> {
+fn parse_threshold(text: &str) -> Result<u32, ValidationError> {
     match text.parse() {
-        Ok(count @ 1..=MAX_COUNT) => Ok(count),
-        _ => Err(Objection::new(
+        Ok(count @ 1..=MAX_THRESHOLD) => Ok(count),
+        _ => Err(ValidationError::new(
             format!("`{text}` is not a number of checks"),
-            format!("use a number from 1 to {MAX_COUNT}"),
+            format!("use a number from 1 to {MAX_THRESHOLD}"),
         )),
     }
 }
 
-/// Reads `500ms`, `2s` or `1m`.
-fn span(text: &str, least: Duration, most: Duration) -> Result<Duration, Objection> {
+/// Parses a duration such as `500ms`, `2s` or `1m`, which must lie between `min` and `max`.
+fn parse_bounded_duration(
+    text: &str,
+    min: Duration,
+    max: Duration,
+) -> Result<Duration, ValidationError> {
     parse_duration(text)
-        .filter(|span| (least..=most).contains(span))
+        .filter(|duration| (min..=max).contains(duration))
         .ok_or_else(|| {
-            Objection::new(
+            ValidationError::new(
                 format!("`{text}` is not a valid duration here"),
-                format!("write a duration such as 500ms, 2s or 1m, from {least:?} to {most:?}"),
+                format!("write a duration such as 500ms, 2s or 1m, from {min:?} to {max:?}"),
             )
         })
 }
@@ -127,12 +139,14 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::cases::cases;
+    use crate::cases::parse_cases;
 
     #[test]
-    fn a_check_says_what_differs_from_the_defaults() {
-        assert_eq!(read("tcp"), Ok(HealthCheck::default()));
-        let check = read(" http:/up?full=1  fall=1 interval=500ms port=8080 timeout=2s rise=10 ");
+    fn health_check_options_override_the_defaults() {
+        assert_eq!(parse_health_check("tcp"), Ok(HealthCheck::default()));
+        let check = parse_health_check(
+            " http:/up?full=1  fall=1 interval=500ms port=8080 timeout=2s rise=10 ",
+        );
         assert_eq!(
             check,
             Ok(HealthCheck {
@@ -149,10 +163,10 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said_with_the_remedy() {
-        let says = |text: &str| read(text).expect_err("refused").to_string();
-        assert!(says("").starts_with("it is empty; write it as http:/healthz"));
-        for [text, expected] in cases(
+    fn invalid_health_checks_are_rejected_with_a_remedy() {
+        let error_for = |text: &str| parse_health_check(text).expect_err("refused").to_string();
+        assert!(error_for("").starts_with("it is empty; write it as http:/healthz"));
+        for [text, expected] in parse_cases(
             "ping | `ping` is not a kind of health check; write tcp, or http:/path
             http | `http` is not a kind of health check
             http://web/up | `//web/up` is not a path
@@ -167,22 +181,32 @@ mod tests {
             tcp interval=1ms | from 100ms to 3600s
             tcp timeout=18446744073709551615m | is not a valid duration",
         ) {
-            assert!(says(text).contains(expected), "{text:?}: {}", says(text));
+            assert!(
+                error_for(text).contains(expected),
+                "{text:?}: {}",
+                error_for(text)
+            );
         }
     }
 
     #[test]
-    fn datagrams_cannot_be_asked_whether_they_live() {
-        let check = read("tcp").expect("valid");
-        assert!(fits(&check, Protocol::Tcp).is_ok());
-        assert!(fits(&check, Protocol::Udp).is_err());
-        assert!(fits(&read("tcp port=80").expect("valid"), Protocol::Udp).is_ok());
+    fn a_health_check_of_a_udp_service_requires_a_tcp_port() {
+        let check = parse_health_check("tcp").expect("valid");
+        assert!(validate_protocol(&check, Protocol::Tcp).is_ok());
+        assert!(validate_protocol(&check, Protocol::Udp).is_err());
+        assert!(
+            validate_protocol(
+                &parse_health_check("tcp port=80").expect("valid"),
+                Protocol::Udp
+            )
+            .is_ok()
+        );
     }
 
     proptest! {
         #[test]
-        fn no_text_makes_it_panic(text in "(tcp|http:|/|interval|rise|=|[ a-z0-9ms\u{e9}])*") {
-            let _ = read(&text);
+        fn arbitrary_health_check_text_does_not_panic_the_parser(text in "(tcp|http:|/|interval|rise|=|[ a-z0-9ms\u{e9}])*") {
+            let _ = parse_health_check(&text);
         }
     }
 }

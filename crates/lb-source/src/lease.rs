@@ -1,5 +1,5 @@
-//! Whether somebody is still writing a file.
-#![allow(unsafe_code, reason = "no crate has a safe face for file leases")]
+//! Uses file leases (`F_SETLEASE`) to detect whether a process has a file open for writing.
+#![allow(unsafe_code, reason = "no crate has a safe wrapper for file leases")]
 
 use std::{
     fs::File,
@@ -9,25 +9,27 @@ use std::{
 
 use nix::{errno::Errno, libc};
 
-/// Of fcntl(2): which signal tells that others wait for a lease.
+/// The fcntl(2) command that selects the signal sent when another process breaks a file lease.
 const F_SETSIG: libc::c_int = 10;
 
-/// Whether a process has the file open to write it; none where its file system does not say.
-pub(crate) fn is_written(path: &Path) -> Option<bool> {
-    // Whoever opens a FIFO waits for its writer otherwise.
+/// Returns whether any process has the file open for writing, or `None` if that cannot be
+/// determined, for example because the file system does not support leases.
+pub(crate) fn is_open_for_writing(path: &Path) -> Option<bool> {
+    // Without `O_NONBLOCK`, opening a FIFO would block until it has a writer.
     let mut options = File::options();
     let file = options.read(true).custom_flags(libc::O_NONBLOCK);
     let file = file.open(path).ok()?;
-    let set = |command: libc::c_int, value: libc::c_int| {
-        // SAFETY: these commands take a number and touch no memory.
+    let fcntl = |command: libc::c_int, value: libc::c_int| {
+        // SAFETY: these commands take an integer argument and do not access memory.
         Errno::result(unsafe { libc::fcntl(file.as_raw_fd(), command, value) })
     };
-    // A reader's lease is refused while there is a writer. One that comes before it is given back
-    // waits for that, and has this process told by a signal that it ignores.
-    set(F_SETSIG, libc::SIGURG).ok()?;
-    match set(libc::F_SETLEASE, libc::F_RDLCK) {
+    // The kernel refuses a read lease while the file has a writer. A writer that opens the file
+    // while the lease is held blocks until it is released, and this process gets a signal. Use
+    // SIGURG, which is ignored by default.
+    fcntl(F_SETSIG, libc::SIGURG).ok()?;
+    match fcntl(libc::F_SETLEASE, libc::F_RDLCK) {
         Ok(_) => {
-            set(libc::F_SETLEASE, libc::F_UNLCK).ok()?;
+            fcntl(libc::F_SETLEASE, libc::F_UNLCK).ok()?;
             Some(false)
         }
         Err(Errno::EAGAIN) => Some(true),
@@ -40,13 +42,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_being_written_as_long_as_it_is_open_for_that() {
+    fn an_open_writer_is_detected_but_an_open_reader_is_not() {
         let file = tempfile::NamedTempFile::new().expect("file");
-        assert_eq!(is_written(file.path()), Some(true));
+        assert_eq!(is_open_for_writing(file.path()), Some(true));
         let path = file.into_temp_path();
-        assert_eq!(is_written(&path), Some(false));
+        assert_eq!(is_open_for_writing(&path), Some(false));
         let reader = File::open(&path).expect("file");
-        assert_eq!(is_written(&path), Some(false));
+        assert_eq!(is_open_for_writing(&path), Some(false));
         drop(reader);
     }
 }

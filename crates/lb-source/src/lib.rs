@@ -1,8 +1,8 @@
-//! Where services come from: a cluster, manifests, a configuration file, flags.
+//! Configuration sources: the Kubernetes API, manifest files, a configuration file, or flags.
 //!
-//! Every source is read as a whole and ends in one [`Desired`]. Of objects of Kubernetes each one
-//! counts by itself: one that is not valid stays what it was. A configuration file is taken whole or
-//! refused whole, and what was in force before stays in force then.
+//! Every source is translated into one [`DesiredState`] state. Kubernetes objects are validated
+//! individually, and an invalid object falls back to its last valid version. A configuration file
+//! is accepted or rejected as a whole; if it is rejected, the previous configuration stays applied.
 
 #[cfg(test)]
 mod cases;
@@ -30,164 +30,174 @@ mod yaml;
 
 use std::{fmt, path::PathBuf, sync::Arc, time::Duration};
 
-use lb_model::Desired;
+use lb_model::DesiredState;
 use tokio::{
     sync::{Notify, mpsc},
     time::Instant,
 };
 
-use self::rules::Objection;
+use self::rules::ValidationError;
 
-/// How long a burst may go on before its source is read all the same.
-const PATIENCE: Duration = Duration::from_millis(20);
+/// Longest time for which a burst of change events may delay reloading the source.
+const MAX_DEBOUNCE: Duration = Duration::from_millis(20);
 
-/// A place that says which services shall exist.
+/// The input that defines the services to load-balance.
 #[derive(Clone, Debug)]
 pub enum Source {
-    /// A directory of Kubernetes YAML, or one file of it, see [`manifest`].
+    /// A directory of Kubernetes manifests, or a single manifest file. See [`manifest`].
     Manifests(PathBuf),
-    /// One YAML file in Naru's own form, see [`config`].
+    /// A YAML configuration file in Naru's own format. See [`config`].
     Config(PathBuf),
-    /// `--vip` and `--backend`, see [`flags`].
+    /// The command-line flags `--vip` and `--backend`. See [`flags`].
     Flags(flags::Flags),
-    /// The API server of a cluster, see [`cluster`].
-    Cluster(cluster::Cluster),
+    /// A Kubernetes API server. See [`cluster`].
+    Cluster(cluster::KubeSource),
 }
 
 impl Source {
-    /// What `path` holds: manifests, or a configuration.
-    pub fn at(path: PathBuf) -> Self {
-        let is_of_object = |line: &str| {
+    /// Detects whether `path` holds Kubernetes manifests or a configuration file, and returns the
+    /// matching source.
+    pub fn from_path(path: PathBuf) -> Self {
+        let is_manifest_line = |line: &str| {
             let line = line.trim_start_matches([' ', '\t', '{', '"', '-']);
             line.starts_with("apiVersion") || line.starts_with("kind")
         };
-        match text::contents(&path) {
-            Ok(text) if !text.lines().any(is_of_object) => Self::Config(path),
+        match text::read_text_file(&path) {
+            Ok(text) if !text.lines().any(is_manifest_line) => Self::Config(path),
             Ok(_) => Self::Manifests(path),
             Err(_) if path.is_file() => Self::Config(path),
             Err(_) => Self::Manifests(path),
         }
     }
 
-    /// Reads the source once. Blocks on the file system, or until a cluster has answered.
-    pub fn load(&self) -> Outcome {
+    /// Loads the source once. Blocks on file I/O, or until the API server has responded.
+    pub fn load(&self) -> LoadResult {
         match self {
             Self::Manifests(dir) => manifest::load(dir),
             Self::Config(file) => config::load(file),
-            Self::Flags(flags) => flags.desired(),
+            Self::Flags(flags) => flags.load(),
             Self::Cluster(cluster) => cluster.load(),
         }
     }
 
-    /// Reads the source now and after every change, until the receiver is dropped.
+    /// Loads the source now and after every change, until the receiver is dropped.
     ///
-    /// The first outcome is the state found at the call. An outcome that equals the
-    /// one before it is not sent again. Needs a running tokio runtime.
-    pub fn watch(self) -> mpsc::Receiver<News<Outcome>> {
+    /// The first update holds the current state. A result that equals the previous one is not sent
+    /// again. Requires a running tokio runtime.
+    pub fn watch(self) -> mpsc::Receiver<SourceUpdate<LoadResult>> {
         self.watch_and_reload(Arc::default())
     }
 
-    /// The same; what it says is also read and sent again each time that `reload` is notified. A cluster
-    /// is followed all the time anyway.
-    pub fn watch_and_reload(self, reload: Arc<Notify>) -> mpsc::Receiver<News<Outcome>> {
-        watch::spawn(self, reload)
+    /// Works like [`Self::watch`], but also reloads and resends the state whenever `reload` is
+    /// notified. A Kubernetes source ignores `reload`, because its watches keep it up to date.
+    pub fn watch_and_reload(self, reload: Arc<Notify>) -> mpsc::Receiver<SourceUpdate<LoadResult>> {
+        watch::spawn_watcher(self, reload)
     }
 }
 
-/// What a source says now.
+/// A new state of a watched source, with the time at which the change was detected.
 #[derive(Clone, Debug)]
-pub struct News<T> {
-    /// It.
-    pub what: T,
-    /// When the first word came of what is new in it.
-    pub since: Instant,
+pub struct SourceUpdate<T> {
+    /// The new state of the source.
+    pub value: T,
+    /// Arrival time of the first change event that led to this update.
+    pub detected_at: Instant,
 }
 
-impl<T> News<T> {
-    /// What nobody had to wait for.
-    pub fn now(what: T) -> Self {
+impl<T> SourceUpdate<T> {
+    /// Creates an update whose detection time is the current time.
+    pub fn detected_now(message: T) -> Self {
         let since = Instant::now();
-        Self { what, since }
+        Self {
+            value: message,
+            detected_at: since,
+        }
     }
 }
 
-/// What reading a source gives.
-pub type Outcome = Result<Loaded, Rejected>;
+/// The result of loading a source: the desired state, or the validation errors.
+pub type LoadResult = Result<LoadedSource, RejectedSource>;
 
-/// A source that was valid as a whole.
+/// The desired state and the warnings from a source that loaded successfully.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Loaded {
-    /// The services it asks for.
-    pub desired: Desired,
-    /// What its author may want to know, in the order of files and lines.
-    pub notes: Vec<Note>,
+pub struct LoadedSource {
+    /// The services, pools and nodes that the source defines.
+    pub desired: DesiredState,
+    /// Warnings for the user, sorted by file and line.
+    pub warnings: Vec<Warning>,
 }
 
-impl Loaded {
-    /// What in files does not count as it is. It stays in force as it was before, where that is known.
-    pub fn problems(&self) -> impl Iterator<Item = &Note> {
-        self.notes.iter().filter(|it| it.is_problem())
+impl LoadedSource {
+    /// Returns the warnings about rejected objects in files. Such an object falls back to its last
+    /// valid version, if there is one.
+    pub fn file_errors(&self) -> impl Iterator<Item = &Warning> {
+        self.warnings
+            .iter()
+            .filter(|warning| warning.is_file_error())
     }
 
-    /// Whether some of what the administrators of a cluster say does not count as it is; what
-    /// authors of its Services say is not about all.
-    pub fn is_stale(&self) -> bool {
-        let theirs = |it: &Note| {
-            let kind = it.object.split(' ').next();
+    /// Returns whether a cluster-wide configuration object, such as an address pool, was rejected.
+    /// Rejected Services and EndpointSlices are not considered, because they affect only
+    /// themselves.
+    pub fn has_rejected_config(&self) -> bool {
+        let is_about_service = |warning: &Warning| {
+            let kind = warning.object.split(' ').next();
             matches!(kind, Some("Service" | "EndpointSlice"))
         };
-        self.notes.iter().any(|it| it.refused && !theirs(it))
+        self.warnings
+            .iter()
+            .any(|warning| warning.object_rejected && !is_about_service(warning))
     }
 }
 
-/// A source that was refused, with all that is wrong with it.
+/// The error for a source that failed to load. Lists every problem that was found.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub struct Rejected {
-    /// Never empty; in the order of files and lines.
+pub struct RejectedSource {
+    /// The validation errors, sorted by file and line. Never empty.
     pub problems: Vec<Problem>,
 }
 
-impl Rejected {
-    /// For what is wrong with a cluster, and no object of it.
-    fn of_cluster(what: impl Iterator<Item = String>, remedy: &str) -> Self {
-        let mut findings = Findings::default();
-        for what in what {
-            findings.problem(&Origin::Cluster, "", what, remedy);
+impl RejectedSource {
+    /// Creates an error about access to the API server, not about a particular object.
+    fn from_api_errors(messages: impl Iterator<Item = String>, remedy: &str) -> Self {
+        let mut diagnostics = Diagnostics::default();
+        for message in messages {
+            diagnostics.add_problem(&Origin::Cluster, "", message, remedy);
         }
-        let problems = findings.problems;
+        let problems = diagnostics.problems;
         Self { problems }
     }
 }
 
-impl fmt::Display for Rejected {
+impl fmt::Display for RejectedSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let problems: Vec<String> = self.problems.iter().map(Problem::to_string).collect();
         f.write_str(&problems.join("\n"))
     }
 }
 
-/// Where an object was read.
+/// The location at which an object was defined, for use in diagnostics.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Origin {
-    /// A line of a file.
+    /// A line in a manifest or configuration file.
     File {
-        /// Name of the file, relative to what the user named.
+        /// The file name, relative to the path that the user specified.
         file: Arc<str>,
-        /// Line, from 1; 0 for the file as a whole.
+        /// The 1-based line number, or 0 for the file as a whole.
         line: u64,
     },
-    /// The API of a cluster.
+    /// The Kubernetes API server.
     Cluster,
-    /// The command line.
+    /// A command-line flag.
     CommandLine,
 }
 
 impl Origin {
-    pub(crate) fn file(file: &str) -> Self {
-        Self::line(&Arc::from(file), 0)
+    pub(crate) fn whole_file(file: &str) -> Self {
+        Self::at_line(&Arc::from(file), 0)
     }
 
-    pub(crate) fn line(file: &Arc<str>, line: u64) -> Self {
+    pub(crate) fn at_line(file: &Arc<str>, line: u64) -> Self {
         Self::File {
             file: Arc::clone(file),
             line,
@@ -206,172 +216,191 @@ impl fmt::Display for Origin {
     }
 }
 
-/// One thing that makes a source invalid.
+/// A validation error in a source, with its location and a suggested fix.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Problem {
-    /// Where it stands.
+    /// The location of the error.
     pub origin: Origin,
-    /// The object, as in `Service default/web`; empty where there is none yet.
+    /// The invalid object, such as `Service default/web`. Empty if the error is not about an
+    /// identifiable object.
     pub object: String,
-    /// What is wrong.
-    pub what: String,
-    /// What to do about it.
+    /// A description of the error.
+    pub message: String,
+    /// Advice on how to fix the error.
     pub remedy: String,
-    /// The other object that it cannot stand beside; empty where it is wrong in itself.
-    pub against: String,
+    /// The other object in a conflict between two objects. Empty if the object is invalid on its
+    /// own.
+    pub conflicts_with: String,
 }
 
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        message(f, &self.origin, &self.object, &self.what)?;
+        write_diagnostic(f, &self.origin, &self.object, &self.message)?;
         write!(f, "; {}", self.remedy)
     }
 }
 
-/// Something that is no error, but may not be what the author expects.
+/// A diagnostic that does not prevent the source from loading, but may surprise the user.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Note {
-    /// Where it stands.
+pub struct Warning {
+    /// The location that the warning refers to.
     pub origin: Origin,
-    /// The object, as in `Service default/web`; empty where there is none.
+    /// The affected object, such as `Service default/web`. Empty if the warning is not about an
+    /// object.
     pub object: String,
-    /// What there is to know.
-    pub what: String,
-    /// Whether the object does not count as it is.
-    pub refused: bool,
+    /// The text of the warning.
+    pub message: String,
+    /// Whether the current version of the object was rejected as invalid.
+    pub object_rejected: bool,
 }
 
-impl Note {
-    /// Whether it is about something in a file that does not count as it is: whoever reads this wrote it.
-    pub fn is_problem(&self) -> bool {
-        self.refused && matches!(self.origin, Origin::File { .. })
+impl Warning {
+    /// Returns whether the warning reports a rejected object in a file. Such warnings are treated
+    /// as errors, because the user who sees them also maintains the file.
+    pub fn is_file_error(&self) -> bool {
+        self.object_rejected && matches!(self.origin, Origin::File { .. })
     }
 }
 
-impl fmt::Display for Note {
+impl fmt::Display for Warning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        message(f, &self.origin, &self.object, &self.what)
+        write_diagnostic(f, &self.origin, &self.object, &self.message)
     }
 }
 
-fn message(f: &mut fmt::Formatter<'_>, origin: &Origin, object: &str, what: &str) -> fmt::Result {
+fn write_diagnostic(
+    f: &mut fmt::Formatter<'_>,
+    origin: &Origin,
+    object: &str,
+    message: &str,
+) -> fmt::Result {
     write!(f, "{origin}: ")?;
     if !object.is_empty() {
         write!(f, "{object}: ")?;
     }
-    f.write_str(what)
+    f.write_str(message)
 }
 
-/// An object that is being read: all that is found is told of it.
-pub(crate) struct About<'a> {
+/// Records problems and warnings for one object, adding the object's name and origin to each.
+pub(crate) struct ObjectReporter<'a> {
     origin: &'a Origin,
-    /// What messages call it.
+    /// The object's name in messages, such as `Service default/web`.
     object: &'a str,
-    pub(crate) findings: &'a mut Findings,
+    pub(crate) diagnostics: &'a mut Diagnostics,
 }
 
-impl About<'_> {
-    pub(crate) fn problem(&mut self, what: impl Into<String>, remedy: impl Into<String>) {
-        self.findings
-            .problem(self.origin, self.object, what, remedy);
+impl ObjectReporter<'_> {
+    pub(crate) fn add_problem(&mut self, message: impl Into<String>, remedy: impl Into<String>) {
+        self.diagnostics
+            .add_problem(self.origin, self.object, message, remedy);
     }
 
-    pub(crate) fn note(&mut self, what: impl Into<String>) {
-        self.findings.note(self.origin, self.object, what);
+    pub(crate) fn warn(&mut self, message: impl Into<String>) {
+        self.diagnostics.warn(self.origin, self.object, message);
     }
 
-    /// The same object, of which something stands elsewhere.
-    pub(crate) fn at<'a>(&'a mut self, origin: &'a Origin) -> About<'a> {
-        self.findings.about(origin, self.object)
+    /// Returns a reporter for the same object at a different location.
+    pub(crate) fn with_origin<'a>(&'a mut self, origin: &'a Origin) -> ObjectReporter<'a> {
+        self.diagnostics.reporter_for(origin, self.object)
     }
 
-    /// What was read; none where there is an objection, which is told.
-    pub(crate) fn read<T>(&mut self, read: Result<T, Objection>) -> Option<T> {
-        read.map_err(|it| self.problem(it.what, it.remedy)).ok()
+    /// Returns the value of `result`, or records its error as a problem and returns `None`.
+    pub(crate) fn ok_or_report<T>(&mut self, result: Result<T, ValidationError>) -> Option<T> {
+        result
+            .map_err(|error| self.add_problem(error.message, error.remedy))
+            .ok()
     }
 
-    /// The same of a field that is to be named.
-    pub(crate) fn read_in<T>(&mut self, field: &str, read: Result<T, Objection>) -> Option<T> {
-        self.read(read.map_err(|it| Objection {
-            what: format!("{field}: {}", it.what),
-            ..it
+    /// Works like `ok_or_report`, but prefixes the error message with the name of the field.
+    pub(crate) fn ok_or_report_field<T>(
+        &mut self,
+        field: &str,
+        result: Result<T, ValidationError>,
+    ) -> Option<T> {
+        self.ok_or_report(result.map_err(|error| ValidationError {
+            message: format!("{field}: {}", error.message),
+            ..error
         }))
     }
 }
 
-/// Collects what a pass over a source finds.
+/// The problems and warnings collected while loading a source.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Findings {
+pub(crate) struct Diagnostics {
     pub(crate) problems: Vec<Problem>,
-    pub(crate) notes: Vec<Note>,
+    pub(crate) warnings: Vec<Warning>,
 }
 
-impl Findings {
-    pub(crate) fn problem(
+impl Diagnostics {
+    pub(crate) fn add_problem(
         &mut self,
         origin: &Origin,
         object: &str,
-        what: impl Into<String>,
+        message: impl Into<String>,
         remedy: impl Into<String>,
     ) {
-        self.conflict(origin, object, "", what, remedy);
+        self.add_conflict(origin, object, "", message, remedy);
     }
 
-    /// A problem of two objects that cannot stand beside each other, told of the first.
-    pub(crate) fn conflict(
+    /// Records a conflict between two objects as a problem of `object`.
+    pub(crate) fn add_conflict(
         &mut self,
         origin: &Origin,
         object: &str,
-        against: &str,
-        what: impl Into<String>,
+        conflicts_with: &str,
+        message: impl Into<String>,
         remedy: impl Into<String>,
     ) {
         self.problems.push(Problem {
             origin: origin.clone(),
             object: object.to_owned(),
-            against: against.to_owned(),
-            what: what.into(),
+            conflicts_with: conflicts_with.to_owned(),
+            message: message.into(),
             remedy: remedy.into(),
         });
     }
 
-    pub(crate) fn note(&mut self, origin: &Origin, object: &str, what: impl Into<String>) {
-        self.notes.push(Note {
+    pub(crate) fn warn(&mut self, origin: &Origin, object: &str, message: impl Into<String>) {
+        self.warnings.push(Warning {
             origin: origin.clone(),
             object: object.to_owned(),
-            what: what.into(),
-            refused: false,
+            message: message.into(),
+            object_rejected: false,
         });
     }
 
-    /// For what is found about one object.
-    pub(crate) fn about<'a>(&'a mut self, origin: &'a Origin, object: &'a str) -> About<'a> {
-        About {
+    /// Returns a reporter that records diagnostics for the given object.
+    pub(crate) fn reporter_for<'a>(
+        &'a mut self,
+        origin: &'a Origin,
+        object: &'a str,
+    ) -> ObjectReporter<'a> {
+        ObjectReporter {
             origin,
             object,
-            findings: self,
+            diagnostics: self,
         }
     }
 
-    /// Takes over what another pass has found.
-    pub(crate) fn add(&mut self, other: &Self) {
+    /// Appends the problems and warnings of `other`.
+    pub(crate) fn extend_from(&mut self, other: &Self) {
         self.problems.extend_from_slice(&other.problems);
-        self.notes.extend_from_slice(&other.notes);
+        self.warnings.extend_from_slice(&other.warnings);
     }
 
-    /// Valid with `desired` unless a problem was found.
-    pub(crate) fn outcome(mut self, desired: Desired) -> Outcome {
+    /// Returns `desired` with the warnings, or an error if any problem was recorded.
+    pub(crate) fn into_result(mut self, desired: DesiredState) -> LoadResult {
         if self.problems.is_empty() {
-            self.notes.sort();
-            self.notes.dedup();
-            Ok(Loaded {
+            self.warnings.sort();
+            self.warnings.dedup();
+            Ok(LoadedSource {
                 desired,
-                notes: self.notes,
+                warnings: self.warnings,
             })
         } else {
             self.problems.sort();
             self.problems.dedup();
-            Err(Rejected {
+            Err(RejectedSource {
                 problems: self.problems,
             })
         }

@@ -1,4 +1,4 @@
-//! What all objects have in common, whatever their kind.
+//! Types and helpers shared by all kinds of Kubernetes objects.
 
 use std::{borrow::Cow, fmt};
 
@@ -7,40 +7,40 @@ use kube_core::Resource;
 
 use crate::Origin;
 
-/// An object and where it was read.
+/// A Kubernetes object together with the location it was read from.
 #[derive(Clone, Debug)]
 pub struct Sourced<T> {
-    /// For messages.
+    /// The location of the object's definition, for diagnostics.
     pub origin: Origin,
-    /// The object.
+    /// The parsed Kubernetes object.
     pub object: T,
 }
 
-/// Namespace and name.
+/// The namespace and name that identify an object of a given kind.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) struct Key {
-    /// Empty for a kind without.
+pub(crate) struct ObjectKey {
+    /// The object's namespace. Empty for cluster-scoped kinds.
     pub(crate) namespace: String,
     pub(crate) name: String,
 }
 
-/// An object of some kind.
-pub(crate) trait Object {
-    /// What messages call the kind.
+/// Identity and modification time of a Kubernetes object of any kind.
+pub(crate) trait KubeObject {
+    /// Returns the name of the kind, such as `Service`, for use in messages.
     fn kind_name() -> Cow<'static, str>;
 
-    /// What it is called; in a file an object without a namespace is in `default`, as `kubectl
-    /// apply` has it.
-    fn key(&self) -> Key;
+    /// Returns the namespace and name. As with `kubectl apply`, a namespaced object without a
+    /// namespace is in `default`.
+    fn key(&self) -> ObjectKey;
 
-    /// Since when it asks for what it does, as far as its kind says so.
-    fn since(&self) -> Option<&Time>;
+    /// Returns the time of the last change to the object's spec, or `None` if it is unknown.
+    fn last_modified(&self) -> Option<&Time>;
 }
 
-// === impl Key ===
+// === impl ObjectKey ===
 
-impl Key {
-    pub(crate) fn of(metadata: &ObjectMeta) -> Self {
+impl ObjectKey {
+    pub(crate) fn from_metadata(metadata: &ObjectMeta) -> Self {
         let namespace = metadata.namespace.as_deref().filter(|n| !n.is_empty());
         Self {
             namespace: namespace.unwrap_or("default").to_owned(),
@@ -49,7 +49,7 @@ impl Key {
     }
 }
 
-impl fmt::Display for Key {
+impl fmt::Display for ObjectKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.namespace.as_str() {
             "" => f.write_str(&self.name),
@@ -58,36 +58,37 @@ impl fmt::Display for Key {
     }
 }
 
-// === impl Object ===
+// === impl KubeObject ===
 
-impl<K: Resource<DynamicType = ()>> Object for K {
+impl<K: Resource<DynamicType = ()>> KubeObject for K {
     fn kind_name() -> Cow<'static, str> {
         K::kind(&())
     }
 
-    fn key(&self) -> Key {
-        let mut key = Key::of(self.meta());
+    fn key(&self) -> ObjectKey {
+        let mut key = ObjectKey::from_metadata(self.meta());
         if ["Node", "Namespace"].contains(&&*K::kind(&())) {
             key.namespace.clear();
         }
         key
     }
 
-    fn since(&self) -> Option<&Time> {
-        since(self.meta())
+    fn last_modified(&self) -> Option<&Time> {
+        last_modified(self.meta())
     }
 }
 
-/// When somebody changed last what an object asks for, see [`crate::cluster`].
-pub(crate) fn since(metadata: &ObjectMeta) -> Option<&Time> {
+/// Returns the latest time in `managedFields`, or else the creation time. The watches in
+/// [`crate::cluster`] reduce `managedFields` to the last change of the spec.
+pub(crate) fn last_modified(metadata: &ObjectMeta) -> Option<&Time> {
     let changes = metadata.managed_fields.iter().flatten();
-    let changed = changes.filter_map(|it| it.time.as_ref()).max();
+    let changed = changes.filter_map(|entry| entry.time.as_ref()).max();
     changed.or(metadata.creation_timestamp.as_ref())
 }
 
-/// Whether Kubernetes would take it as a name, as far as naru depends on it: without
-/// `/` and `:`, `namespace/name:port` names one port only.
-pub(crate) fn is_name(text: &str) -> bool {
+/// Returns whether `text` has only characters that Kubernetes allows in names. Excluding `/` and
+/// `:` keeps `namespace/name:port` unambiguous.
+pub(crate) fn is_valid_name(text: &str) -> bool {
     let allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "-.".contains(c);
     !text.is_empty() && text.chars().all(allowed)
 }

@@ -1,28 +1,28 @@
-//! Files that are read again and again.
+//! Reloads file sources, and keeps the previous state while a file is still being written.
 
 use std::{fs, path::PathBuf, time::Instant};
 
 use lb_model::ServiceName;
 
 use super::{
-    Loaded, Outcome, config,
-    lease::is_written,
-    manifest::{Directory, IDLE, Touched, UNFINISHED},
-    stamp::Stamp,
+    LoadResult, LoadedSource, config,
+    lease::is_open_for_writing,
+    manifest::{ChangedFiles, ManifestDirectory, WRITE_GRACE_PERIOD, WRITER_IDLE_TIMEOUT},
+    stamp::FileStamp,
 };
 
-/// Reads files, and remembers of them what need not be read again.
+/// Reloads a manifest directory or a configuration file, and caches state between loads.
 #[derive(Debug)]
-pub(super) enum Reader {
-    Manifests(Box<Directory>),
+pub(super) enum FileReader {
+    Manifests(Box<ManifestDirectory>),
     Config(Box<ConfigFile>),
 }
 
-impl Reader {
-    /// Nothing is read yet.
-    pub(super) fn new(path: PathBuf, is_of_manifests: bool) -> Self {
-        match is_of_manifests {
-            true => Self::Manifests(Box::new(Directory::new(path))),
+impl FileReader {
+    /// Creates a reader for `path` without reading anything yet.
+    pub(super) fn new(path: PathBuf, is_manifest_source: bool) -> Self {
+        match is_manifest_source {
+            true => Self::Manifests(Box::new(ManifestDirectory::new(path))),
             false => Self::Config(Box::new(ConfigFile {
                 path,
                 ..ConfigFile::default()
@@ -30,75 +30,86 @@ impl Reader {
         }
     }
 
-    /// What is to be in force now, where nothing but this may have changed since: also of files that
-    /// are being written, or are valid only in part. Blocks on the file system.
-    pub(super) fn in_force(&mut self, touched: &Touched) -> Outcome {
+    /// Reloads the source and returns the state to apply, assuming that only `changed` differs from
+    /// the last load. Uses the previous state of files that are still being written and of invalid
+    /// manifest objects. Blocks on file I/O.
+    pub(super) fn reload(&mut self, changed: &ChangedFiles) -> LoadResult {
         match self {
-            Self::Manifests(directory) => directory.in_force(touched),
-            Self::Config(file) => file.in_force(),
+            Self::Manifests(directory) => directory.reload(changed),
+            Self::Config(file) => file.reload(),
         }
     }
 
-    /// When it is to be read again though nothing is told of it.
-    pub(super) fn next_look(&self) -> Option<Instant> {
+    /// Returns the time at which the source must be reloaded even without a file system event.
+    pub(super) fn next_reload(&self) -> Option<Instant> {
         match self {
-            Self::Manifests(directory) => directory.next_look(),
-            Self::Config(file) => file.next_look,
+            Self::Manifests(directory) => directory.next_reload(),
+            Self::Config(file) => file.next_reload,
         }
     }
 
-    /// Whether the files may say something else since they were read. Blocks on the file system.
-    pub(super) fn is_stale(&self) -> bool {
+    /// Returns whether the files may have changed since the last load. Blocks on file I/O.
+    pub(super) fn may_have_changed(&self) -> bool {
         match self {
-            Self::Manifests(directory) => directory.is_stale(),
-            Self::Config(file) => stamp(&file.path) != file.seen,
+            Self::Manifests(directory) => directory.may_have_changed(),
+            Self::Config(file) => read_stamp(&file.path) != file.last_stamp,
         }
     }
 }
 
-/// A configuration file, and what it said when it was valid last.
+/// A configuration file and its last valid contents.
 #[derive(Debug, Default)]
 pub(super) struct ConfigFile {
     path: PathBuf,
-    /// As it was before it was read.
-    seen: Option<Stamp>,
-    last: Option<Loaded>,
-    /// As it was when services were missing in it.
-    shrunk: Option<Stamp>,
-    next_look: Option<Instant>,
+    /// The file's `stat` data, taken just before the last read.
+    last_stamp: Option<FileStamp>,
+    last_valid: Option<LoadedSource>,
+    /// The file's `stat` data when a load was last deferred, because services were missing or a
+    /// writer had the file open.
+    deferred_stamp: Option<FileStamp>,
+    next_reload: Option<Instant>,
 }
 
 impl ConfigFile {
-    /// What it says, or said before somebody began to write it.
-    fn in_force(&mut self) -> Outcome {
-        // First, so that a change in between is seen the next time.
-        self.seen = stamp(&self.path);
+    /// Reloads the file. Returns the previous contents while it is open for writing, and during a
+    /// grace period after services have disappeared from it.
+    fn reload(&mut self) -> LoadResult {
+        // Call `stat` before reading, so that a concurrent change is detected by the next poll.
+        self.last_stamp = read_stamp(&self.path);
         let now = Instant::now();
-        let is_due = self.next_look.take().is_some_and(|it| it <= now);
-        let is_idle = self.seen.is_some_and(|it| it.is_idle(IDLE));
-        let is_open = !is_idle && is_written(&self.path) == Some(true);
-        let outcome = match &self.last {
+        let is_due = self
+            .next_reload
+            .take()
+            .is_some_and(|deadline| deadline <= now);
+        let is_idle = self
+            .last_stamp
+            .is_some_and(|stamp| stamp.is_idle_for(WRITER_IDLE_TIMEOUT));
+        let is_open = !is_idle && is_open_for_writing(&self.path) == Some(true);
+        let result = match &self.last_valid {
             Some(last) if is_open => Ok(last.clone()),
             _ => config::load(&self.path),
         };
-        let (Some(last), Ok(loaded)) = (&self.last, &outcome) else {
-            self.last = outcome.as_ref().ok().cloned().or(self.last.take());
-            return outcome;
+        let (Some(last), Ok(loaded)) = (&self.last_valid, &result) else {
+            self.last_valid = result.as_ref().ok().cloned().or(self.last_valid.take());
+            return result;
         };
         let services = &loaded.desired.services;
-        let is_there = |it: &ServiceName| services.contains_key(it);
-        let shrinks = !last.desired.services.keys().all(is_there);
-        let has_stood = is_due && self.shrunk == self.seen;
-        if is_open || shrinks && !has_stood {
-            self.shrunk = self.seen;
-            self.next_look = Some(now + UNFINISHED);
+        let still_exists = |name: &ServiceName| services.contains_key(name);
+        let lost_services = !last.desired.services.keys().all(still_exists);
+        let is_stable = is_due && self.deferred_stamp == self.last_stamp;
+        if is_open || lost_services && !is_stable {
+            self.deferred_stamp = self.last_stamp;
+            self.next_reload = Some(now + WRITE_GRACE_PERIOD);
             return Ok(last.clone());
         }
-        self.last = Some(loaded.clone());
-        outcome
+        self.last_valid = Some(loaded.clone());
+        result
     }
 }
 
-fn stamp(file: &PathBuf) -> Option<Stamp> {
-    fs::metadata(file).ok().as_ref().map(Stamp::of)
+fn read_stamp(file: &PathBuf) -> Option<FileStamp> {
+    fs::metadata(file)
+        .ok()
+        .as_ref()
+        .map(FileStamp::from_metadata)
 }

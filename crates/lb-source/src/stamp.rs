@@ -1,4 +1,4 @@
-//! What `stat` says of a file, and how far that tells whether its text is still the same.
+//! Detects file changes from `stat` data, allowing for the limited resolution of timestamps.
 
 use std::{
     fs::Metadata,
@@ -6,57 +6,59 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-/// For so long after a file was written another text may get the same times: the kernel
-/// takes them from a clock that goes in steps of up to 10 ms.
-const STEP: Duration = Duration::from_millis(100);
-/// The same on file systems that keep whole seconds, of which some keep every other one.
-const COARSE_STEP: Duration = Duration::from_secs(3);
+/// Time after a write during which a second write may get the same timestamps. The kernel takes
+/// them from a clock with ticks of up to 10 ms.
+const TIMESTAMP_RESOLUTION: Duration = Duration::from_millis(100);
+/// Timestamp resolution assumed for file systems that store whole seconds, some in steps of two.
+const COARSE_TIMESTAMP_RESOLUTION: Duration = Duration::from_secs(3);
 
-/// A file as `stat` tells it from others. Its target, where it is a symbolic link.
+/// The `stat` data that identifies one version of a file. Symbolic links are followed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Stamp {
-    file: [u64; 2],
+pub(crate) struct FileStamp {
+    device_and_inode: [u64; 2],
     len: u64,
-    /// Seconds and nanoseconds; a writer may set it at will.
-    modified: [i64; 2],
-    /// The same, of every change that there was; nobody can set it.
-    changed: [i64; 2],
+    /// The mtime in seconds and nanoseconds. A writer can set it to any value.
+    mtime: [i64; 2],
+    /// The ctime in seconds and nanoseconds. Every change updates it, and a writer cannot set it.
+    ctime: [i64; 2],
 }
 
-impl Stamp {
-    pub(crate) fn of(facts: &Metadata) -> Self {
+impl FileStamp {
+    pub(crate) fn from_metadata(metadata: &Metadata) -> Self {
         Self {
-            file: [facts.dev(), facts.ino()],
-            len: facts.len(),
-            modified: [facts.mtime(), facts.mtime_nsec()],
-            changed: [facts.ctime(), facts.ctime_nsec()],
+            device_and_inode: [metadata.dev(), metadata.ino()],
+            len: metadata.len(),
+            mtime: [metadata.mtime(), metadata.mtime_nsec()],
+            ctime: [metadata.ctime(), metadata.ctime_nsec()],
         }
     }
 
-    /// Whether, at `now`, the file may be written once more without getting another stamp, or
-    /// was a moment ago. One from the future is young: that clock says nothing.
-    pub(crate) fn is_young(&self, now: SystemTime) -> bool {
-        let step = if self.changed[1] == 0 {
-            COARSE_STEP
+    /// Returns whether the file changed so recently that another write could leave its timestamps
+    /// unchanged. A ctime in the future also counts as recent, because that clock cannot be
+    /// trusted.
+    pub(crate) fn is_recent(&self, now: SystemTime) -> bool {
+        let resolution = if self.ctime[1] == 0 {
+            COARSE_TIMESTAMP_RESOLUTION
         } else {
-            STEP
+            TIMESTAMP_RESOLUTION
         };
-        self.age(now).is_none_or(|age| age < step)
+        self.age(now).is_none_or(|age| age < resolution)
     }
 
-    /// Whether nothing was written to the file for so long.
-    pub(crate) fn is_idle(&self, long: Duration) -> bool {
-        self.age(SystemTime::now()).is_some_and(|age| age >= long)
+    /// Returns whether the file has been unchanged for at least `duration`.
+    pub(crate) fn is_idle_for(&self, duration: Duration) -> bool {
+        self.age(SystemTime::now())
+            .is_some_and(|age| age >= duration)
     }
 
-    /// Whether it is of the same file, which was written in its place.
-    pub(crate) fn is_same_file(&self, other: &Self) -> bool {
-        self.file == other.file
+    /// Returns whether both stamps have the same device and inode, as after a write in place.
+    pub(crate) fn is_same_inode(&self, other: &Self) -> bool {
+        self.device_and_inode == other.device_and_inode
     }
 
-    /// For how long the file has been as it is; none for one from the future.
+    /// Returns the time since the file last changed, or `None` if its ctime is in the future.
     fn age(&self, now: SystemTime) -> Option<Duration> {
-        let [seconds, nanoseconds] = self.changed;
+        let [seconds, nanoseconds] = self.ctime;
         let since_epoch = Duration::new(
             u64::try_from(seconds).unwrap_or_default(),
             u32::try_from(nanoseconds).unwrap_or_default(),
@@ -71,20 +73,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_young_until_its_clock_has_moved_on() {
-        let stamp = |seconds, nanoseconds| Stamp {
-            file: [1, 2],
+    fn a_change_is_recent_until_the_timestamp_resolution_has_passed() {
+        let stamp = |seconds, nanoseconds| FileStamp {
+            device_and_inode: [1, 2],
             len: 3,
-            modified: [0, 0],
-            changed: [seconds, nanoseconds],
+            mtime: [0, 0],
+            ctime: [seconds, nanoseconds],
         };
         let at = |ms| SystemTime::UNIX_EPOCH + Duration::from_millis(ms);
         let fine = stamp(10, 500_000_000);
-        let young = [9_000, 10_499, 10_500, 10_599].map(|ms| fine.is_young(at(ms)));
-        assert_eq!(young, [true; 4]);
-        assert!(!fine.is_young(at(10_600)));
-        assert!(stamp(10, 0).is_young(at(12_999)), "in whole seconds");
-        assert!(!stamp(10, 0).is_young(at(13_000)));
-        assert!(stamp(i64::MAX, 0).is_young(at(0)), "no time at all");
+        let recent = [9_000, 10_499, 10_500, 10_599].map(|ms| fine.is_recent(at(ms)));
+        assert_eq!(recent, [true; 4]);
+        assert!(!fine.is_recent(at(10_600)));
+        assert!(stamp(10, 0).is_recent(at(12_999)), "in whole seconds");
+        assert!(!stamp(10, 0).is_recent(at(13_000)));
+        assert!(stamp(i64::MAX, 0).is_recent(at(0)), "ctime out of range");
     }
 }

@@ -1,4 +1,4 @@
-//! Services of plain Linux, from a configuration file or from flags → [`Desired`].
+//! Translates services from a configuration file or from flags into the [`DesiredState`] state.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -6,28 +6,29 @@ use std::{
 };
 
 use lb_common::Protocol;
-use lb_model::{Condition, Desired, Endpoint, Frontend, Node, Service, ServiceName};
+use lb_model::{DesiredState, Endpoint, EndpointCondition, Frontend, Node, Service, ServiceName};
 
-use super::{Findings, Origin, Outcome, rules};
+use super::{Diagnostics, LoadResult, Origin, rules};
 
-/// One service as its author wrote it, the addresses already read.
+/// A service as the user defined it, with its addresses already parsed.
 #[derive(Clone, Debug)]
-pub(super) struct Entry {
+pub(super) struct ServiceDefinition {
     pub(super) origin: Origin,
-    /// Its address where it has no name of its own.
+    /// The service's name. If `None`, the frontend's IP address is used as the name.
     pub(super) name: Option<String>,
     pub(super) frontend: Frontend,
-    /// What else is said of it.
-    pub(super) service: Service,
-    /// Its backends, each with the place that names it.
+    /// The remaining settings of the service, such as its algorithm and health check.
+    pub(super) settings: Service,
+    /// The backends, each with the location of its definition.
     pub(super) backends: Vec<(Origin, SocketAddr, Endpoint)>,
 }
 
-/// A backend of this weight; a `backup` serves only where no other one does.
-pub(super) fn endpoint(weight: u32, backup: bool, node: Option<String>) -> Endpoint {
+/// Creates an endpoint with the given weight. A `backup` endpoint is used only when no regular
+/// endpoint is available.
+pub(super) fn new_endpoint(weight: u32, backup: bool, node: Option<String>) -> Endpoint {
     let condition = match backup {
-        true => Condition::Backup,
-        false => Condition::Ready,
+        true => EndpointCondition::Backup,
+        false => EndpointCondition::Ready,
     };
     Endpoint {
         weight,
@@ -38,8 +39,9 @@ pub(super) fn endpoint(weight: u32, backup: bool, node: Option<String>) -> Endpo
     }
 }
 
-impl Entry {
-    /// `-/NAME:PORT`; UDP is said, since TCP may stand on the same port.
+impl ServiceDefinition {
+    /// Returns `-/NAME:PORT`. Appends the protocol unless it is TCP, since protocols can share a
+    /// port.
     fn service_name(&self) -> ServiceName {
         let ip = self.frontend.addr.ip().to_string();
         let name = self.name.as_deref().unwrap_or(&ip);
@@ -51,48 +53,51 @@ impl Entry {
     }
 }
 
-/// Works out what the entries ask for.
-pub(super) fn translate(
-    entries: Vec<Entry>,
+/// Builds the desired state from service definitions. Rejects duplicate frontends, backends and
+/// names.
+pub(super) fn build_desired_state(
+    entries: Vec<ServiceDefinition>,
     nodes: BTreeMap<String, Node>,
-    mut findings: Findings,
-) -> Outcome {
-    let mut desired = Desired {
+    mut diagnostics: Diagnostics,
+) -> LoadResult {
+    let mut desired = DesiredState {
         nodes,
-        ..Desired::default()
+        ..DesiredState::default()
     };
     let mut owners: BTreeMap<Frontend, Origin> = BTreeMap::new();
     for entry in entries {
         let object = format!("service {}", entry.frontend);
         let name = entry.service_name();
-        if let Some(other) = owners.insert(entry.frontend, entry.origin.clone()) {
-            findings.about(&entry.origin, &object).problem(
-                format!("this frontend is already taken at {other}"),
-                "give one of the two another address or port",
-            );
+        if let Some(first_origin) = owners.insert(entry.frontend, entry.origin.clone()) {
+            diagnostics
+                .reporter_for(&entry.origin, &object)
+                .add_problem(
+                    format!("this frontend is already taken at {first_origin}"),
+                    "give one of the two another address or port",
+                );
             continue;
         }
-        let mut service = entry.service;
+        let mut service = entry.settings;
         service.frontends = BTreeSet::from([entry.frontend]);
         for (origin, addr, endpoint) in entry.backends {
-            let mut about = findings.about(&origin, &object);
-            about.read(rules::behind(addr, &entry.frontend));
+            let mut reporter = diagnostics.reporter_for(&origin, &object);
+            reporter.ok_or_report(rules::validate_endpoint(addr, &entry.frontend));
             if service.endpoints.insert(addr, endpoint).is_some() {
-                let what = format!("backend {addr} is named twice");
-                about.problem(
-                    what,
+                let message = format!("backend {addr} is named twice");
+                reporter.add_problem(
+                    message,
                     "name it once, with a larger weight if it is to get more flows",
                 );
             }
         }
-        let mut about = findings.about(&entry.origin, &object);
+        let mut reporter = diagnostics.reporter_for(&entry.origin, &object);
         if service.endpoints.is_empty() {
-            about.note("it has no backends, so clients are refused");
+            reporter.warn("it has no backends, so clients are refused");
         }
         if desired.services.insert(name.clone(), service).is_some() {
-            let what = format!("two services are called {name}");
-            about.problem(what, "give each a name of its own");
+            let message = format!("two services are called {name}");
+            reporter.add_problem(message, "give each a name of its own");
         }
     }
-    findings.outcome(desired)
+    diagnostics.into_result(desired)
 }

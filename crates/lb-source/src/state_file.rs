@@ -1,4 +1,5 @@
-//! Small JSON files in the state directory that hold hints: the agent works without them.
+//! Small JSON files in the state directory. They hold only hints, so the agent also works without
+//! them.
 
 use std::{
     fs::{self, DirBuilder, File},
@@ -9,7 +10,8 @@ use std::{
 
 use serde::{Serialize, de::DeserializeOwned};
 
-/// Reads a file. Returns `None` if it is missing, or, with a warning, if it is unreadable.
+/// Reads and parses a JSON file. Returns `None` if the file is missing or unreadable, and logs a
+/// warning in the second case.
 pub fn load<T: DeserializeOwned>(path: &Path) -> Option<T> {
     let parsed = fs::read(path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
     match parsed {
@@ -22,7 +24,8 @@ pub fn load<T: DeserializeOwned>(path: &Path) -> Option<T> {
     }
 }
 
-/// Replaces a file atomically and durably, unless it has these contents already.
+/// Writes `value` as JSON, atomically and durably. Does nothing if the file already has these
+/// contents.
 pub fn save(path: &Path, value: &impl Serialize) -> io::Result<()> {
     let mut bytes = serde_json::to_vec_pretty(value)?;
     bytes.push(b'\n');
@@ -31,10 +34,10 @@ pub fn save(path: &Path, value: &impl Serialize) -> io::Result<()> {
     }
     let dir = path.parent().unwrap_or(Path::new("."));
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-    let draft = path.with_extension("new");
-    let mut file = File::create(&draft)?;
+    let temp_path = path.with_extension("new");
+    let mut file = File::create(&temp_path)?;
     file.write_all(&bytes)?;
     file.sync_all()?;
-    fs::rename(&draft, path)?;
+    fs::rename(&temp_path, path)?;
     File::open(dir)?.sync_all()
 }

@@ -10,28 +10,28 @@ const ESTABLISHED: u8 = 1;
 const LISTEN: u8 = 10;
 
 #[derive(Debug, PartialEq, Eq)]
-struct Row {
+struct SocketRow {
     local: SocketAddr,
     peer: SocketAddr,
     state: u8,
 }
 
 /// Returns the addresses that sockets listen on.
-pub fn listeners() -> io::Result<Vec<SocketAddr>> {
+pub fn listening_addresses() -> io::Result<Vec<SocketAddr>> {
     // The kernel lists listeners first, so a busy node's connections are never read.
-    let rows = read(|row| row.state == LISTEN)?;
+    let rows = read_rows_while(|row| row.state == LISTEN)?;
     Ok(rows.into_iter().map(|row| row.local).collect())
 }
 
 /// Returns the remote addresses of established connections.
-pub fn peers() -> io::Result<Vec<SocketAddr>> {
-    let rows = read(|_| true)?.into_iter();
+pub fn established_peers() -> io::Result<Vec<SocketAddr>> {
+    let rows = read_rows_while(|_| true)?.into_iter();
     let established = rows.filter(|row| row.state == ESTABLISHED);
     Ok(established.map(|row| row.peer).collect())
 }
 
-/// Reads each family's table up to the first row that is not `wanted`.
-fn read(wanted: fn(&Row) -> bool) -> io::Result<Vec<Row>> {
+/// Reads the IPv4 and IPv6 tables, each up to the first row that does not satisfy `predicate`.
+fn read_rows_while(predicate: fn(&SocketRow) -> bool) -> io::Result<Vec<SocketRow>> {
     let mut rows = Vec::new();
     for name in ["tcp", "tcp6"] {
         let file = match File::open(format!("/proc/thread-self/net/{name}")) {
@@ -40,9 +40,9 @@ fn read(wanted: fn(&Row) -> bool) -> io::Result<Vec<Row>> {
         };
         for line in BufReader::new(file).lines() {
             match parse_row(&line?) {
-                Some(row) if wanted(&row) => rows.push(row),
+                Some(row) if predicate(&row) => rows.push(row),
                 Some(_) => break,
-                // The header.
+                // Skip the header line.
                 None => {}
             }
         }
@@ -50,9 +50,9 @@ fn read(wanted: fn(&Row) -> bool) -> io::Result<Vec<Row>> {
     Ok(rows)
 }
 
-fn parse_row(line: &str) -> Option<Row> {
+fn parse_row(line: &str) -> Option<SocketRow> {
     let mut fields = line.split_whitespace().skip(1);
-    Some(Row {
+    Some(SocketRow {
         local: parse_address(fields.next()?)?,
         peer: parse_address(fields.next()?)?,
         state: u8::from_str_radix(fields.next()?, 16).ok()?,
@@ -84,10 +84,10 @@ mod tests {
     fn lists_a_listener_and_a_connection_to_it() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
-        assert!(listeners().unwrap().contains(&address));
-        assert!(!peers().unwrap().contains(&address));
+        assert!(listening_addresses().unwrap().contains(&address));
+        assert!(!established_peers().unwrap().contains(&address));
         let _connection = TcpStream::connect(address).unwrap();
-        assert!(peers().unwrap().contains(&address));
+        assert!(established_peers().unwrap().contains(&address));
     }
 
     #[test]

@@ -1,15 +1,14 @@
-//! Reads a source anew whenever it may have changed.
+//! Reloads a source whenever it may have changed.
 //!
-//! inotify tells of changes at once; a burst of events is read when it has been
-//! quiet for [`QUIET`], and no later than [`PATIENCE`] after its first event, so a
-//! change is on its way to the kernel well within 50 ms.
+//! inotify reports changes immediately. Events are debounced: the source is reloaded after
+//! [`QUIET_PERIOD`] without events, and at most [`MAX_DEBOUNCE`] after the first event. A change is
+//! therefore on its way to the kernel well within 50 ms.
 //!
-//! Of a directory of manifests only those files are looked at that the events are about.
-//! Beside it, sizes and times of all files are compared every [`POLL`]. That costs a
-//! `stat` call for each and finds what inotify cannot tell: a link whose target changed
-//! in another directory, a network file system, a directory made anew, watches that
-//! ran out. Equal outcomes are not sent twice, and of a directory only files that have
-//! changed are read again, so a needless look costs nothing more.
+//! In a manifest directory, only the files named by the events are examined. In addition, the sizes
+//! and timestamps of all files are polled every [`POLL_INTERVAL`]. Polling costs one `stat` call
+//! per file and detects changes that inotify misses: a symlink target in another directory, a
+//! network file system, a recreated directory, or an exhausted watch limit. An unnecessary reload
+//! is cheap, because only changed files are read and unchanged results are not sent.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,78 +29,88 @@ use tokio::{
 };
 
 use super::{
-    News, Outcome, PATIENCE, Source,
-    manifest::{self, Touched},
-    reader::Reader,
+    LoadResult, MAX_DEBOUNCE, Source, SourceUpdate,
+    manifest::{self, ChangedFiles},
+    reader::FileReader,
 };
 
-/// How long a burst must have been quiet before the source is read.
-pub const QUIET: Duration = Duration::from_millis(5);
+/// Time without file system events after which a burst is considered finished and the source is
+/// reloaded.
+pub const QUIET_PERIOD: Duration = Duration::from_millis(5);
 
-/// How often files are compared without any event, unless that takes more than one part in
-/// [`LEISURE`] of the time.
-pub const POLL: Duration = Duration::from_secs(1);
-const LEISURE: u32 = 100;
+/// Interval for polling files with `stat`. It is extended to [`POLL_COST_FACTOR`] times the
+/// duration of a poll if that is longer.
+pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_COST_FACTOR: u32 = 100;
 
-/// As good as that.
+/// A delay so long that a timer with it never fires in practice.
 const NEVER: Duration = Duration::from_secs(1 << 30);
 
-/// Outcomes that may wait for the receiver; a slow one delays reading.
-const WAITING: usize = 4;
+/// Number of updates that can be queued for the receiver. A full queue delays the next reload.
+const UPDATE_QUEUE_CAPACITY: usize = 4;
 
-pub(super) fn spawn(source: Source, reload: Arc<Notify>) -> mpsc::Receiver<News<Outcome>> {
-    let (sender, receiver) = mpsc::channel(WAITING);
+pub(super) fn spawn_watcher(
+    source: Source,
+    reload: Arc<Notify>,
+) -> mpsc::Receiver<SourceUpdate<LoadResult>> {
+    let (sender, receiver) = mpsc::channel(UPDATE_QUEUE_CAPACITY);
     tokio::spawn(async move {
         match &source {
             Source::Flags(flags) => {
-                // Flags never change, but the channel stays open: its end means failure.
-                while sender.send(News::now(flags.desired())).await.is_ok() {
+                // Flags never change, but keep the channel open: the receiver treats closing as a
+                // failure.
+                while sender
+                    .send(SourceUpdate::detected_now(flags.load()))
+                    .await
+                    .is_ok()
+                {
                     tokio::select! {
                         () = sender.closed() => return,
                         () = reload.notified() => {}
                     }
                 }
             }
-            Source::Cluster(cluster) => cluster.clone().outcomes(sender).await,
-            Source::Manifests(path) => follow((path, true), sender, reload).await,
-            Source::Config(path) => follow((path, false), sender, reload).await,
+            Source::Cluster(cluster) => cluster.clone().watch_desired_state(sender).await,
+            Source::Manifests(path) => watch_files((path, true), sender, reload).await,
+            Source::Config(path) => watch_files((path, false), sender, reload).await,
         }
     });
     receiver
 }
 
-/// Follows manifests, or else a configuration file.
-async fn follow(
-    (path, is_of_manifests): (&Path, bool),
-    sender: mpsc::Sender<News<Outcome>>,
+/// Watches a manifest source or a configuration file, and sends an update after each change.
+async fn watch_files(
+    (path, is_manifest_source): (&Path, bool),
+    sender: mpsc::Sender<SourceUpdate<LoadResult>>,
     reload: Arc<Notify>,
 ) {
     let (events, mut changed) = mpsc::channel(1);
-    let mut watches = Watches::new(path, is_of_manifests, events);
-    let mut reader = Some(Reader::new(path.to_owned(), is_of_manifests));
-    let mut last: Option<Outcome> = None;
-    let (mut since, mut stale) = (Instant::now(), true);
-    // However often events come.
-    let mut next_look = since + POLL;
+    let mut watches = DirectoryWatches::new(path, is_manifest_source, events);
+    let mut reader = Some(FileReader::new(path.to_owned(), is_manifest_source));
+    let mut last: Option<LoadResult> = None;
+    let (mut detected_at, mut needs_rescan) = (Instant::now(), true);
+    // Events do not postpone the poll.
+    let mut next_poll = detected_at + POLL_INTERVAL;
     loop {
-        // Watch first, then look, then read: what changes in between is an event.
-        stale |= watches.renew();
-        let mut touched = watches.touched();
-        if stale {
-            touched = Touched::All;
+        // Set up the watches before reading, so that a concurrent change produces an event.
+        needs_rescan |= watches.refresh();
+        let mut changed_files = watches.take_changed_files();
+        if needs_rescan {
+            changed_files = ChangedFiles::All;
         }
-        let read = move |reader: &mut Reader| (reader.in_force(&touched), reader.next_look());
-        let Some((outcome, again)) = blocking(&mut reader, read).await else {
+        let load =
+            move |reader: &mut FileReader| (reader.reload(&changed_files), reader.next_reload());
+        let Some((result, reload_at)) = run_blocking(&mut reader, load).await else {
             return;
         };
-        let again = again.map_or_else(|| Instant::now() + NEVER, Instant::from_std);
-        if last.as_ref() != Some(&outcome) {
-            last = Some(outcome.clone());
-            let news = News {
-                what: outcome,
-                since,
+        let reload_at = reload_at.map_or_else(|| Instant::now() + NEVER, Instant::from_std);
+        if last.as_ref() != Some(&result) {
+            last = Some(result.clone());
+            let update = SourceUpdate {
+                value: result,
+                detected_at,
             };
-            if sender.send(news).await.is_err() {
+            if sender.send(update).await.is_err() {
                 return;
             }
         }
@@ -109,26 +118,26 @@ async fn follow(
             tokio::select! {
                 _ = sender.closed() => return,
                 () = reload.notified() => {
-                    (since, stale, last) = (Instant::now(), true, None);
+                    (detected_at, needs_rescan, last) = (Instant::now(), true, None);
                     break;
                 }
                 _ = changed.recv() => {
-                    (since, stale) = (Instant::now(), false);
-                    settle(&mut changed).await;
+                    (detected_at, needs_rescan) = (Instant::now(), false);
+                    debounce_events(&mut changed).await;
                     break;
                 }
-                () = sleep_until(again) => {
-                    (since, stale) = (Instant::now(), false);
+                () = sleep_until(reload_at) => {
+                    (detected_at, needs_rescan) = (Instant::now(), false);
                     break;
                 }
-                () = sleep_until(next_look) => {
-                    let began = Instant::now();
-                    let looked = blocking(&mut reader, |it| it.is_stale()).await;
-                    next_look = Instant::now() + POLL.max(began.elapsed() * LEISURE);
-                    match looked {
+                () = sleep_until(next_poll) => {
+                    let poll_start = Instant::now();
+                    let poll_result = run_blocking(&mut reader, |reader| reader.may_have_changed()).await;
+                    next_poll = Instant::now() + POLL_INTERVAL.max(poll_start.elapsed() * POLL_COST_FACTOR);
+                    match poll_result {
                         Some(false) => {}
                         Some(true) => {
-                            (since, stale) = (Instant::now(), true);
+                            (detected_at, needs_rescan) = (Instant::now(), true);
                             break;
                         }
                         None => return,
@@ -139,107 +148,112 @@ async fn follow(
     }
 }
 
-/// Waits for the end of a burst of events whose first has just come.
-async fn settle(changed: &mut mpsc::Receiver<()>) {
+/// Waits until a burst of events has ended. Called right after the first event.
+async fn debounce_events(changed: &mut mpsc::Receiver<()>) {
     let first = Instant::now();
     loop {
-        let end = (Instant::now() + QUIET).min(first + PATIENCE);
+        let end = (Instant::now() + QUIET_PERIOD).min(first + MAX_DEBOUNCE);
         match timeout_at(end, changed.recv()).await {
-            Ok(Some(())) if end < first + PATIENCE => {}
+            Ok(Some(())) if end < first + MAX_DEBOUNCE => {}
             _ => return,
         }
     }
 }
 
-/// Works with the reader where blocking is allowed; `None` while the runtime shuts down.
-async fn blocking<T: Send + 'static>(
-    reader: &mut Option<Reader>,
-    work: impl FnOnce(&mut Reader) -> T + Send + 'static,
+/// Runs `work` with the reader on a blocking thread. Returns `None` if the runtime is shutting
+/// down.
+async fn run_blocking<T: Send + 'static>(
+    reader: &mut Option<FileReader>,
+    work: impl FnOnce(&mut FileReader) -> T + Send + 'static,
 ) -> Option<T> {
     let mut taken = reader.take()?;
-    let worked = tokio::task::spawn_blocking(move || (work(&mut taken), taken)).await;
-    let (outcome, returned) = worked.ok()?;
+    let joined = tokio::task::spawn_blocking(move || (work(&mut taken), taken)).await;
+    let (result, returned) = joined.ok()?;
     *reader = Some(returned);
-    Some(outcome)
+    Some(result)
 }
 
-/// The directories under inotify.
-struct Watches {
-    /// `None` where the kernel has no watches left: the comparison of files remains.
+/// The inotify watches on the directories of a file source.
+struct DirectoryWatches {
+    /// The inotify watcher, or `None` if it could not be created. Polling then detects all changes.
     watcher: Option<RecommendedWatcher>,
-    /// The watched directories, with device and inode of what stood there then.
-    watched: BTreeMap<PathBuf, Option<(u64, u64)>>,
-    /// What events were about, and has not been read since.
-    touched: Arc<Mutex<Touched>>,
-    /// Keeps the channel open where there is no watcher to hold it.
-    _events: mpsc::Sender<()>,
+    /// The directories to watch, each with its device and inode at the time the watch was added.
+    watched_inodes: BTreeMap<PathBuf, Option<(u64, u64)>>,
+    /// The files that events have reported as changed since the last reload.
+    changed_files: Arc<Mutex<ChangedFiles>>,
+    /// Keeps the event channel open when there is no watcher to hold a sender.
+    _event_sender: mpsc::Sender<()>,
 }
 
-impl Watches {
-    fn new(path: &Path, is_of_manifests: bool, events: mpsc::Sender<()>) -> Self {
-        let subject = subject(path, is_of_manifests);
-        let kept = events.clone();
-        let touched: Arc<Mutex<Touched>> = Arc::default();
-        let told = Arc::clone(&touched);
+impl DirectoryWatches {
+    fn new(path: &Path, is_manifest_source: bool, events: mpsc::Sender<()>) -> Self {
+        let classify = event_classifier(path, is_manifest_source);
+        let event_sender = events.clone();
+        let changed_files: Arc<Mutex<ChangedFiles>> = Arc::default();
+        let shared_changes = Arc::clone(&changed_files);
         let handler = move |event: notify::Result<Event>| {
-            // An error may have swallowed events, so it counts as a change.
-            let about = match event {
-                Ok(event) if alters(&event) => subject(&event),
+            // Events may have been lost in an error, so treat all files as changed.
+            let changes = match event {
+                Ok(event) if may_change_contents(&event) => classify(&event),
                 Ok(_) => None,
-                Err(_) => Some(Touched::All),
+                Err(_) => Some(ChangedFiles::All),
             };
-            let Some(about) = about else { return };
-            told.lock()
+            let Some(changes) = changes else { return };
+            shared_changes
+                .lock()
                 .unwrap_or_else(PoisonError::into_inner)
-                .add(about);
-            // One that is still waiting says the same.
+                .merge(changes);
+            // If the channel is full, a wakeup is already pending.
             let _ = events.try_send(());
         };
         let watcher = notify::recommended_watcher(handler)
             .inspect_err(|error| {
                 tracing::warn!(%error, "file system events are not available; Naru looks for \
-                                        changes every {POLL:?} instead");
+                                        changes every {POLL_INTERVAL:?} instead");
             })
             .ok();
-        let itself = is_of_manifests.then(|| path.to_owned());
-        let watched = parent(path).into_iter().chain(itself);
+        let manifest_dir = is_manifest_source.then(|| path.to_owned());
+        let watched = parent_dir(path).into_iter().chain(manifest_dir);
         Self {
             watcher,
-            watched: watched.map(|dir| (dir, None)).collect(),
-            touched,
-            _events: kept,
+            watched_inodes: watched.map(|dir| (dir, None)).collect(),
+            changed_files,
+            _event_sender: event_sender,
         }
     }
 
-    /// What events were about since the last call.
-    fn touched(&self) -> Touched {
-        let mut touched = self.touched.lock().unwrap_or_else(PoisonError::into_inner);
-        std::mem::take(&mut *touched)
+    /// Returns the files that events have reported since the last call, and clears the set.
+    fn take_changed_files(&self) -> ChangedFiles {
+        let mut changed_files = self
+            .changed_files
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        std::mem::take(&mut *changed_files)
     }
 
-    /// Watches directories that were made, or made anew, since the last call. True where there
-    /// are any: what happened in them meanwhile nobody has told.
-    fn renew(&mut self) -> bool {
+    /// Adds watches for directories that were created or recreated since the last call. Returns
+    /// `true` if a directory changed, because its events may have been missed.
+    fn refresh(&mut self) -> bool {
         let mut renewed = false;
         let Some(watcher) = &mut self.watcher else {
             return renewed;
         };
-        for (dir, watched) in &mut self.watched {
-            let now = fs::metadata(dir).ok().map(|it| (it.dev(), it.ino()));
-            if *watched == now {
+        for (dir, watched) in &mut self.watched_inodes {
+            let current = fs::metadata(dir).ok().map(|stat| (stat.dev(), stat.ino()));
+            if *watched == current {
                 continue;
             }
             renewed = true;
             if watched.is_some() {
-                // The old directory's watch may be gone with it.
+                // The kernel may already have removed the watch along with the old directory.
                 let _ = watcher.unwatch(dir);
             }
-            *watched = now.filter(|_| match watcher.watch(dir, RecursiveMode::NonRecursive) {
+            *watched = current.filter(|_| match watcher.watch(dir, RecursiveMode::NonRecursive) {
                 Ok(()) => true,
                 Err(error) => {
                     let dir = dir.display();
                     tracing::debug!(%error, "{dir} cannot be watched; Naru looks for changes every \
-                                             {POLL:?} instead");
+                                             {POLL_INTERVAL:?} instead");
                     false
                 }
             });
@@ -248,8 +262,8 @@ impl Watches {
     }
 }
 
-/// The directory that holds `path`.
-fn parent(path: &Path) -> Option<PathBuf> {
+/// Returns the directory that contains `path`, or `.` for a bare file name.
+fn parent_dir(path: &Path) -> Option<PathBuf> {
     let parent = path.parent()?;
     Some(if parent.as_os_str().is_empty() {
         PathBuf::from(".")
@@ -258,12 +272,12 @@ fn parent(path: &Path) -> Option<PathBuf> {
     })
 }
 
-/// Whether an event can have altered what a file says.
-fn alters(event: &Event) -> bool {
+/// Returns whether an event may have changed a file's contents or readability.
+fn may_change_contents(event: &Event) -> bool {
     match event.kind {
         EventKind::Access(AccessKind::Close(AccessMode::Write)) => true,
         EventKind::Access(_) => false,
-        // Permissions decide whether a file can be read; its times say nothing.
+        // Timestamp changes are irrelevant. Permission changes are not: they affect readability.
         EventKind::Modify(ModifyKind::Metadata(
             MetadataKind::AccessTime | MetadataKind::WriteTime,
         )) => false,
@@ -271,33 +285,37 @@ fn alters(event: &Event) -> bool {
     }
 }
 
-/// Tells what an event is about; none for a neighbour of the source. Of a manifest that is
-/// written or moved in its directory nothing else is to be looked at.
-fn subject(own: &Path, is_of_manifests: bool) -> impl Fn(&Event) -> Option<Touched> + Send + use<> {
-    let own = own.to_owned();
-    let own_name = own.file_name().map(ToOwned::to_owned);
-    let of_path = move |path: &Path| {
+/// Returns a function that maps an event to the files to reload, or to `None` if the event is about
+/// an unrelated file. An event for a manifest directly in the source directory selects only that
+/// file.
+fn event_classifier(
+    source: &Path,
+    is_manifest_source: bool,
+) -> impl Fn(&Event) -> Option<ChangedFiles> + Send + use<> {
+    let source = source.to_owned();
+    let source_name = source.file_name().map(ToOwned::to_owned);
+    let classify_path = move |path: &Path| {
         let name = path.file_name();
-        let is_manifest = is_of_manifests && manifest::is_manifest_name(name);
-        // A mounted ConfigMap is replaced by renaming the link `..data`.
-        let any = path == own
-            || name == own_name.as_deref()
+        let is_manifest = is_manifest_source && manifest::is_manifest_name(name);
+        // The kubelet updates a mounted ConfigMap by renaming the symlink `..data`.
+        let affects_all = path == source
+            || name == source_name.as_deref()
             || name.is_some_and(|name| name.as_encoded_bytes().starts_with(b".."));
         match name {
-            Some(name) if is_manifest && !any && path.parent() == Some(&own) => {
-                Some(Touched::Files(BTreeSet::from([name.to_owned()])))
+            Some(name) if is_manifest && !affects_all && path.parent() == Some(&source) => {
+                Some(ChangedFiles::Only(BTreeSet::from([name.to_owned()])))
             }
-            _ => (any || is_manifest).then_some(Touched::All),
+            _ => (affects_all || is_manifest).then_some(ChangedFiles::All),
         }
     };
     move |event| {
         if event.paths.is_empty() {
-            return Some(Touched::All);
+            return Some(ChangedFiles::All);
         }
-        let all = event.paths.iter().filter_map(|path| of_path(path));
-        all.reduce(|mut one, more| {
-            one.add(more);
-            one
+        let changes = event.paths.iter().filter_map(|path| classify_path(path));
+        changes.reduce(|mut merged, more| {
+            merged.merge(more);
+            merged
         })
     }
 }

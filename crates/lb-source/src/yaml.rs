@@ -1,4 +1,4 @@
-//! YAML text → values, with errors that know their line in the file.
+//! Parses YAML, and reports errors with line numbers relative to the file.
 
 use std::borrow::Cow;
 
@@ -9,96 +9,99 @@ use serde::{
 use serde_json::{Value, value::RawValue};
 use serde_saphyr::{Localizer, Location, Options, SnippetMode, Spanned, UserMessageFormatter};
 
-/// Why a text could not be read.
+/// A YAML syntax or type error, with its position if known.
 #[derive(Debug)]
 pub(crate) struct YamlError {
-    /// Line of the file, from 1, where the parser knows it.
+    /// The 1-based line in the file, if the parser reports one.
     pub(crate) line: Option<u64>,
-    /// Where in that line, from 1.
+    /// The 1-based column, if the parser reports one.
     pub(crate) column: Option<u64>,
-    pub(crate) what: String,
+    pub(crate) message: String,
 }
 
 impl YamlError {
-    /// What is wrong, and where in its line: for characters that nobody sees.
-    pub(crate) fn with_column(self) -> String {
+    /// Returns the message prefixed with the column, which helps to locate invisible characters.
+    pub(crate) fn message_with_column(self) -> String {
         match self.column {
-            Some(column) => format!("column {column}: {}", self.what),
-            None => self.what,
+            Some(column) => format!("column {column}: {}", self.message),
+            None => self.message,
         }
     }
 }
 
-/// Reads one document that begins on `first_line` of its file.
+/// Parses one YAML document that starts on `first_line` of its file.
 ///
-/// Errors do not repeat what stands there: it may be a secret.
+/// Error messages do not quote the input, because it may contain a secret.
 pub(crate) fn parse<T: DeserializeOwned>(text: &str, first_line: u64) -> Result<T, YamlError> {
-    serde_saphyr::from_str_with_options(text, options()).map_err(|error| {
-        let formatter = UserMessageFormatter.with_localizer(&LineStandsInFront);
-        let what = error.render_with_options(serde_saphyr::render_options! {
+    serde_saphyr::from_str_with_options(text, parser_options()).map_err(|error| {
+        let formatter = UserMessageFormatter.with_localizer(&OmitLocations);
+        let message = error.render_with_options(serde_saphyr::render_options! {
             formatter: &formatter,
             snippets: SnippetMode::Off,
         });
-        let location = error.location().filter(|it| it.line() > 0);
+        let location = error.location().filter(|location| location.line() > 0);
         YamlError {
-            line: location.map(|it| it.line() + first_line - 1),
-            column: location.map(|it| it.column()),
-            what: plainly(what),
+            line: location.map(|location| location.line() + first_line - 1),
+            column: location.map(|location| location.column()),
+            message: simplify_error_message(message),
         }
     })
 }
 
-/// What a parser says, for people who do not know its types.
-fn plainly(what: String) -> String {
-    if let Some(number) = what.strip_prefix("invalid ") {
-        let bits = |sign| {
+/// Rewords a parser error: replaces Rust type names, and suggests a correction for a misspelled
+/// field.
+fn simplify_error_message(message: String) -> String {
+    if let Some(number) = message.strip_prefix("invalid ") {
+        let is_integer_type = |sign| {
             number
                 .strip_prefix(sign)
-                .is_some_and(|it| it.parse::<u8>().is_ok())
+                .is_some_and(|width| width.parse::<u8>().is_ok())
         };
-        if bits("i") {
+        if is_integer_type("i") {
             return "a whole number is needed".to_owned();
         }
-        if bits("u") {
+        if is_integer_type("u") {
             return "a whole number of 0 or more is needed".to_owned();
         }
     }
-    let Some((unknown, known)) = what
+    let Some((unknown, known)) = message
         .strip_prefix("unknown field `")
-        .and_then(|it| it.split_once("`, expected "))
+        .and_then(|rest| rest.split_once("`, expected "))
     else {
-        return what;
+        return message;
     };
     let known = known
         .split([' ', ',', '`'])
-        .map(|it| (strsim::damerau_levenshtein(unknown, it), it));
+        .map(|field| (strsim::damerau_levenshtein(unknown, field), field));
     match known.min() {
-        Some((slips, meant)) if slips * 3 <= meant.len() => {
-            format!("unknown field `{unknown}` (did you mean `{meant}`?)")
+        Some((distance, closest)) if distance * 3 <= closest.len() => {
+            format!("unknown field `{unknown}` (did you mean `{closest}`?)")
         }
-        _ => what,
+        _ => message,
     }
 }
 
-/// Reads a document whatever it says. JSON, which begins like YAML's flow form, takes a tenth of the time.
+/// Parses a document into an untyped value. Tries the JSON parser first if the text starts with
+/// `{`, because it is ten times faster.
 pub(crate) fn parse_value(text: &str, first_line: u64) -> Result<Value, YamlError> {
     let json = text.trim_start().starts_with('{');
     let json = json.then(|| serde_json::from_str(text).ok()).flatten();
     json.map_or_else(|| parse(text, first_line), Ok)
 }
 
-/// The lines of the file on which the items of a List begin, in a document that could be read.
-pub(crate) fn lines_of_items(text: &str, first_line: u64) -> Vec<u64> {
+/// Returns the file line on which each item of a Kubernetes List starts. The document must be
+/// valid.
+pub(crate) fn list_item_lines(text: &str, first_line: u64) -> Vec<u64> {
     #[derive(Deserialize)]
-    struct Json<'a> {
+    struct JsonList<'a> {
         #[serde(borrow)]
         items: Vec<&'a RawValue>,
     }
     #[derive(Deserialize)]
-    struct Yaml {
+    struct YamlList {
         items: Vec<Spanned<IgnoredAny>>,
     }
-    if let Ok(Json { items }) = serde_json::from_str(text) {
+    if let Ok(JsonList { items }) = serde_json::from_str(text) {
         let (mut line, mut rest) = (first_line, text);
         let lines = items.into_iter().map(|item| {
             let start = item.get().as_ptr().addr() - rest.as_ptr().addr();
@@ -108,16 +111,17 @@ pub(crate) fn lines_of_items(text: &str, first_line: u64) -> Vec<u64> {
         });
         return lines.collect();
     }
-    let items = parse::<Yaml>(text, first_line).map_or(Vec::new(), |it| it.items);
-    let lines = items.iter().map(|it| it.referenced.line());
+    let items = parse::<YamlList>(text, first_line).map_or(Vec::new(), |list| list.items);
+    let lines = items.iter().map(|item| item.referenced.line());
     lines
         .map(|line| (line + first_line).saturating_sub(1))
         .collect()
 }
 
-/// What Kubernetes reads is read: a value that is left empty is the empty text where one is wanted.
-/// How long a text may be is decided where it is read, and aliases are counted all the same.
-fn options() -> Options {
+/// Returns parser options that accept the same YAML as Kubernetes: an empty value is an empty
+/// string where a string is expected. Size limits are lifted, since file size is checked on
+/// reading, but alias limits still apply.
+fn parser_options() -> Options {
     serde_saphyr::options! {
         budget: serde_saphyr::budget! {
             max_events: usize::MAX,
@@ -128,29 +132,30 @@ fn options() -> Options {
     }
 }
 
-/// Has labels, annotations and the like that are left empty say the empty text, as [`parse`] does where
-/// it reads them from a text.
-pub(crate) fn fill_empty(value: &mut Value) {
-    const TEXTS: [&str; 5] = ["annotations", "labels", "matchLabels", "selector", "data"];
+/// Replaces null values in labels, annotations, selectors and `data` with empty strings, as
+/// [`parse`] does when it reads them from text.
+pub(crate) fn replace_nulls_in_string_maps(value: &mut Value) {
+    const STRING_MAP_KEYS: [&str; 5] = ["annotations", "labels", "matchLabels", "selector", "data"];
     match value {
         Value::Object(fields) => {
             for (key, value) in fields {
                 match value {
-                    Value::Object(texts) if TEXTS.contains(&key.as_str()) => {
-                        let empty = texts.values_mut().filter(|it| it.is_null());
-                        empty.for_each(|it| *it = Value::String(String::new()));
+                    Value::Object(entries) if STRING_MAP_KEYS.contains(&key.as_str()) => {
+                        let empty = entries.values_mut().filter(|entry| entry.is_null());
+                        empty.for_each(|entry| *entry = Value::String(String::new()));
                     }
-                    _ => fill_empty(value),
+                    _ => replace_nulls_in_string_maps(value),
                 }
             }
         }
-        Value::Array(items) => items.iter_mut().for_each(fill_empty),
+        Value::Array(items) => items.iter_mut().for_each(replace_nulls_in_string_maps),
         _ => {}
     }
 }
 
-/// Like [`parse`], for text that may be shown: what is wrong alone helps nobody.
-pub(crate) fn parse_public<T: DeserializeOwned>(
+/// Works like [`parse`], but quotes the offending line in error messages. Use only for text that is
+/// safe to display.
+pub(crate) fn parse_with_snippet<T: DeserializeOwned>(
     text: &str,
     first_line: u64,
 ) -> Result<T, YamlError> {
@@ -164,16 +169,17 @@ pub(crate) fn parse_public<T: DeserializeOwned>(
             .trim();
         if (1..=60).contains(&line.chars().count()) {
             let quote: String = line.chars().filter(|c| !c.is_control()).collect();
-            error.what = format!("{}, in `{quote}`", error.what);
+            error.message = format!("{}, in `{quote}`", error.message);
         }
         error
     })
 }
 
-/// Leaves positions out of the message: they are counted from the document's start.
-struct LineStandsInFront;
+/// Omits positions from parser messages, because they are relative to the document and not to the
+/// file.
+struct OmitLocations;
 
-impl Localizer for LineStandsInFront {
+impl Localizer for OmitLocations {
     fn attach_location<'a>(&self, base: Cow<'a, str>, _: Location) -> Cow<'a, str> {
         base
     }

@@ -1,4 +1,4 @@
-//! The command `naru`.
+//! The entry point of the `naru` binary.
 #![forbid(unsafe_code)]
 
 use std::process::ExitCode;
@@ -6,6 +6,6 @@ use std::process::ExitCode;
 use clap::Parser;
 
 fn main() -> ExitCode {
-    naru::cli::complete();
+    naru::cli::complete_if_requested();
     naru::cli::run(naru::cli::Cli::parse(), lb_object::OBJECT)
 }

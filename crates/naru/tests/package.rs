@@ -1,31 +1,34 @@
-//! What the Debian package brings beside the program.
+//! Tests the files that the Debian package ships with the binary: the example configuration, the
+//! manual pages and the systemd unit.
 #![allow(clippy::unwrap_used)]
 #![forbid(unsafe_code)]
 
 use std::{fs, process::Command};
 
-fn naru(args: &[&str]) -> Command {
+fn naru_command(args: &[&str]) -> Command {
     let mut naru = Command::new(env!("CARGO_BIN_EXE_naru"));
     naru.args(args);
     naru
 }
 
 #[test]
-fn the_example_of_a_configuration_file_is_valid() {
+fn packaged_example_configuration_is_valid() {
     let example = concat!(env!("CARGO_MANIFEST_DIR"), "/debian/naru.yaml");
-    let output = naru(&["check", example]).output().unwrap();
+    let output = naru_command(&["check", example]).output().unwrap();
     assert!(output.status.success(), "{output:?}");
 }
 
 #[test]
 fn each_command_has_a_manual_page_with_its_options_and_examples() {
     let dir = tempfile::tempdir().unwrap();
-    let status = naru(&["man"]).arg(dir.path()).status().unwrap();
+    let status = naru_command(&["man"]).arg(dir.path()).status().unwrap();
     assert!(status.success());
     let page = |name: &str| fs::read_to_string(dir.path().join(name)).unwrap();
     let main = page("naru.8");
     let commands = main.lines().filter_map(|line| line.strip_suffix("(8)"));
-    let commands: Vec<_> = commands.map(|it| it.replace("\\-", "-")).collect();
+    let commands: Vec<_> = commands
+        .map(|command| command.replace("\\-", "-"))
+        .collect();
     assert!(commands.contains(&"naru-status".to_owned()), "{main}");
     for command in &commands {
         page(&format!("{command}.8"));
@@ -43,14 +46,14 @@ fn each_command_has_a_manual_page_with_its_options_and_examples() {
 }
 
 #[test]
-fn the_service_does_not_restart_an_agent_that_has_nothing_to_serve() {
-    let ends = |naru: &mut Command| naru.output().unwrap().status.code().unwrap();
-    assert_eq!(ends(&mut naru(&["agent"])), 1);
-    let code = ends(naru(&["agent"]).env("NOTIFY_SOCKET", "/nonexistent"));
+fn systemd_unit_does_not_restart_an_agent_without_a_configuration_source() {
+    let exit_code = |naru: &mut Command| naru.output().unwrap().status.code().unwrap();
+    assert_eq!(exit_code(&mut naru_command(&["agent"])), 1);
+    let code = exit_code(naru_command(&["agent"]).env("NOTIFY_SOCKET", "/nonexistent"));
     let unit = include_str!("../debian/naru.service");
     let prevented = unit
         .lines()
         .find_map(|line| line.strip_prefix("RestartPreventExitStatus="));
     let mut prevented = prevented.unwrap().split(' ');
-    assert!(prevented.any(|it| it == code.to_string()), "{code}");
+    assert!(prevented.any(|status| status == code.to_string()), "{code}");
 }

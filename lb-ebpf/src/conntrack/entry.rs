@@ -1,287 +1,353 @@
-//! The records of flows: their cells in `FLOWS`, where they begin and end in `ENDS`, and the cells
-//! in `REPLIES` for what their backends send.
+//! Flow entries. A tracked flow has an entry in `FLOWS`, its tuples in `FLOW_TUPLES`, and an entry
+//! in `REPLIES` if its replies are tracked.
 
 use lb_common::{
-    BackendId, Cell, Ends, FlowState, Protocol, Reply, Tuple, Verdict,
-    flow::{LONGEST, fresh_until, is_fresh, quiet, stale, ticks_left},
-    flow_table::{Key, WAYS},
+    BackendId, FlowState, FlowTuples, Protocol, RawEntry, ReplyData, Tuple, Verdict,
+    flow::{
+        MAX_TIMEOUT_TICKS, can_skip_refresh, expired_refresh_deadline, skip_refresh_until,
+        ticks_left, ticks_left_when_evictable,
+    },
+    flow_table::{HashedTuple, WAYS},
 };
 
 use crate::{
     conntrack::{
         reply_filter,
-        table::{self, Found},
+        table::{self, EntrySnapshot},
     },
-    maps::{ENDS, FLOWS, REPLIES, dry_run},
-    packet::{headers::Headers, view::opaque},
+    maps::{FLOW_TUPLES, FLOWS, REPLIES, is_dry_run},
+    packet::{headers::Headers, view::hide_from_optimiser},
     support::{
         counters,
-        scratch::{Recorded, Work},
+        scratch::{Scratch, TrackedDirections},
     },
 };
 
-/// The record of a client's packet, if there is one, be it of a flow that is over.
+/// Looks up the flow entry and tuples for a client's packet. The flow may be expired or closed.
 #[inline(always)]
-pub fn find(client: &Tuple) -> Option<(Found, &'static Ends)> {
-    let found = table::find(&FLOWS, &table::key(client))?;
-    let ends = ends(found.place)?;
-    ends.from.is_same(client).then_some((found, ends))
+pub fn find_flow_entry(client: &Tuple) -> Option<(EntrySnapshot, &'static FlowTuples)> {
+    let found = table::find_entry(&FLOWS, &table::flow_key(client))?;
+    let tuples = flow_tuples_at(found.index)?;
+    tuples
+        .original
+        .eq_branchless(client)
+        .then_some((found, tuples))
 }
 
-/// What is known of a backend's packet.
-pub struct Answer {
-    /// Its cell in `REPLIES`.
-    found: Found,
-    /// What that is rewritten by, which counts where the packet [`Self::is_still`] known.
-    pub reply: &'static Reply,
+/// A matching entry in `REPLIES`, which holds the data for the reverse NAT of a backend's reply.
+pub struct ReplyMatch {
+    /// The entry's index in `REPLIES`, and its words at the time of the lookup.
+    snapshot: EntrySnapshot,
+    /// The reverse-NAT data. Values read from it are valid only if [`Self::is_still_valid`] returns
+    /// true afterwards.
+    pub reply: &'static ReplyData,
 }
 
-/// What is known of a backend's packet, if it is.
+/// Looks up the tuple of a backend's reply in `REPLIES`.
 #[inline(always)]
-pub fn answer(packet: &Tuple) -> Option<Answer> {
-    let key = table::reply_key(packet);
-    // On their way beside the marks: mostly it is one of these two.
-    for bucket in [key.first, key.second] {
-        if let Some(reply) = reply(table::preferred(&key, bucket)) {
-            // SAFETY: a word of a map value.
+pub fn find_reply_entry(tuple: &Tuple) -> Option<ReplyMatch> {
+    let key = table::reply_key(tuple);
+    // Prefetch the two most likely entries while the fingerprints are being loaded.
+    for bucket in [key.first_bucket, key.second_bucket] {
+        if let Some(reply) = reply_data_ptr(table::preferred_index(&key, bucket)) {
+            // SAFETY: the pointer is to a map value.
             let _ = unsafe { (&raw const (*reply).hash).read_volatile() };
         }
     }
-    let found = table::find(&REPLIES, &key)?;
-    // SAFETY: a map value outlives the program run. Other CPUs may write it when the cell changes
-    // hands; whoever has read it then looks at the cell once more.
-    let reply = unsafe { &*reply(found.place)? };
-    let known = (reply.hash == key.hash) & (found.cell.0[1] != Reply::GIVEN_UP);
-    known.then_some(Answer { found, reply })
+    let found = table::find_entry(&REPLIES, &key)?;
+    // SAFETY: a map value outlives the program run. Another CPU may overwrite it when the entry is
+    // reused, so readers check the entry again afterwards.
+    let reply = unsafe { &*reply_data_ptr(found.index)? };
+    let is_match = (reply.hash == key.hash) & (found.entry.0[1] != ReplyData::RELEASED);
+    is_match.then_some(ReplyMatch {
+        snapshot: found,
+        reply,
+    })
 }
 
-impl Answer {
-    /// Whether the packet need not keep its flow fresh in tick `now`, as another one did.
+impl ReplyMatch {
+    /// Returns whether an earlier reply refreshed the flow recently enough that this one can skip
+    /// the refresh.
     #[inline(always)]
-    pub fn is_fresh(&self, now: u32) -> bool {
-        is_fresh(self.found.cell.0[0] as u32, now)
+    pub fn was_recently_refreshed(&self, now: u32) -> bool {
+        can_skip_refresh(self.snapshot.entry.0[0] as u32, now)
     }
 
-    /// Notes that it did, and has brought it to `state`.
+    /// Records that a reply refreshed the flow at tick `now`, so that the next replies can skip the
+    /// refresh.
     #[inline(always)]
-    pub fn note(&self, now: u32, state: FlowState, tcp: bool) {
-        if dry_run() {
+    pub fn mark_refreshed(&self, now: u32, state: FlowState, is_tcp: bool) {
+        if is_dry_run() {
             return;
         }
-        let Cell([mark, owner]) = self.found.cell;
-        let first = mark & Cell::MARK | u64::from(fresh_until(now, state, tcp));
-        table::change(&REPLIES, self.found, Cell([first, owner]));
+        let RawEntry([first_word, owner]) = self.snapshot.entry;
+        let new_first_word = first_word & RawEntry::FINGERPRINT_MASK
+            | u64::from(skip_refresh_until(now, state, is_tcp));
+        table::try_update_entry(&REPLIES, self.snapshot, RawEntry([new_first_word, owner]));
     }
 
-    /// Whether what was read since it was found is of this packet, and of one client.
+    /// Returns whether the entry still belongs to the same tuple and flow as at the lookup. If so,
+    /// the data read since then is consistent.
     #[inline(always)]
-    pub fn is_still(&self) -> bool {
-        let Cell([mark, owner]) = self.found.cell;
-        let Cell(now) = table::read(&REPLIES, self.found.place).unwrap_or_default();
-        ((now[0] ^ mark) & Cell::MARK) | (now[1] ^ owner) == 0
+    pub fn is_still_valid(&self) -> bool {
+        let RawEntry([first_word, owner]) = self.snapshot.entry;
+        let RawEntry(current) =
+            table::read_entry(&REPLIES, self.snapshot.index).unwrap_or_default();
+        ((current[0] ^ first_word) & RawEntry::FINGERPRINT_MASK) | (current[1] ^ owner) == 0
     }
 }
 
 #[inline(always)]
-fn reply(place: u32) -> Option<*mut Reply> {
-    let bucket: *mut Reply = REPLIES.get_ptr_mut(place / WAYS)?.cast();
-    // SAFETY: within the bucket: its marks are as long as one of these.
-    Some(unsafe { bucket.add(1 + (place % WAYS) as usize) })
+fn reply_data_ptr(reply_index: u32) -> Option<*mut ReplyData> {
+    let bucket: *mut ReplyData = REPLIES.get_ptr_mut(reply_index / WAYS)?.cast();
+    // SAFETY: the offset is within the bucket, whose leading fingerprints are exactly as large as
+    // one reply entry.
+    Some(unsafe { bucket.add(1 + (reply_index % WAYS) as usize) })
 }
 
-/// The record of the flow that a backend's packet is of; what is found is the flow's cell.
+/// Looks up the flow that a backend's reply belongs to. Returns the flow's entry in `FLOWS` and its
+/// tuples.
 #[inline(always)]
-pub fn find_reply(packet: &Tuple) -> Option<(Found, &'static Ends)> {
-    let (found, ends, _) = answered(packet)?;
-    found.cell.is_taken().then_some((found, ends))
+pub fn find_flow_by_reply(tuple: &Tuple) -> Option<(EntrySnapshot, &'static FlowTuples)> {
+    let (found, tuples, _) = resolve_reply_to_flow(tuple)?;
+    found.entry.is_occupied().then_some((found, tuples))
 }
 
-/// The same, also where the flow's cell is changing hands, and the place in `REPLIES`.
+/// Follows a reply's entry in `REPLIES` to its flow. Returns the flow's entry, which may be locked
+/// or free, its tuples, and the index in `REPLIES`.
 #[inline(always)]
-fn answered(reply: &Tuple) -> Option<(Found, &'static Ends, u32)> {
-    let leads = table::find(&REPLIES, &table::reply_key(reply))?;
-    let place = leads.cell.0[1] as u32;
-    let ends = ends(place)?;
-    let cell = table::read(&FLOWS, place)?;
-    let found = Found { place, cell };
-    ends.to
-        .is_reverse(reply)
-        .then_some((found, ends, leads.place))
+fn resolve_reply_to_flow(reply: &Tuple) -> Option<(EntrySnapshot, &'static FlowTuples, u32)> {
+    let reply_entry = table::find_entry(&REPLIES, &table::reply_key(reply))?;
+    let flow_index = reply_entry.entry.0[1] as u32;
+    let tuples = flow_tuples_at(flow_index)?;
+    let entry = table::read_entry(&FLOWS, flow_index)?;
+    let found = EntrySnapshot {
+        index: flow_index,
+        entry,
+    };
+    tuples
+        .translated
+        .is_reverse_of(reply)
+        .then_some((found, tuples, reply_entry.index))
 }
 
 #[inline(always)]
-fn ends(place: u32) -> Option<&'static Ends> {
-    // SAFETY: a map value outlives the program run. Other CPUs may write it when the flow's cell
-    // changes hands; whoever reads half of that finds another tuple than it looks for.
-    ENDS.get_ptr(place).map(|ends| unsafe { &*ends })
+fn flow_tuples_at(flow_index: u32) -> Option<&'static FlowTuples> {
+    // SAFETY: a map value outlives the program run. Another CPU may overwrite it when the flow's
+    // entry is reused, but a torn read then fails the caller's tuple comparison.
+    FLOW_TUPLES
+        .get_ptr(flow_index)
+        .map(|tuples| unsafe { &*tuples })
 }
 
-/// What makes room for a flow that wants its tuple, beside what is over or was reset; each does so
-/// as well as those before it.
+/// The flows that may be evicted so that a new flow can use their reply tuple. Expired and reset
+/// flows can always be evicted, and each level includes the levels before it.
 #[derive(Clone, Copy)]
-pub enum Yields {
-    /// Nothing.
-    Nothing = 0,
-    /// Connections that were closed by FIN.
+pub enum EvictPolicy {
+    /// Evict only expired and reset flows.
+    ExpiredOrReset = 0,
+    /// Also evict TCP connections that both sides have closed with FIN.
     Closed = 1,
-    /// Flows of which both sides do not yet know, and that have been silent for a while.
-    Quiet = 2,
-    /// Such flows at any time.
+    /// Also evict flows that have been idle for a while and are not assured (in conntrack's sense:
+    /// confirmed in both directions).
+    IdleUnassured = 2,
+    /// Also evict all flows that are not assured, even active ones.
     Unassured = 3,
 }
 
-/// Whether no other live flow has the tuple that replies to [`Work::to`] have, which is left in
-/// [`Work::reply_key`]; what counts as over `yields` says, as a [`Yields`]. One that is over and has
-/// it, or an earlier one of the same client's, is left in [`Begun::held`].
+/// Returns whether the reverse of [`Scratch::translated`] is available as a reply tuple, and stores
+/// it in [`Scratch::reply_tuple`].
+///
+/// The tuple is available if it is unused, if it belongs to an earlier flow with the same client
+/// tuple, or if `evict_policy` (an [`EvictPolicy`] as a number) allows its flow to be evicted. The
+/// flow to evict is stored in [`Scratch::new_flow`].
 #[inline(always)]
-pub fn is_free(headers: &Headers, now: u32, yields: u32, work: &mut Work) -> bool {
-    work.reply_key = work.to.reversed();
-    work.begun.held = Ends::NONE;
-    let Some((found, ends, leads)) = answered(&work.reply_key) else {
+pub fn is_reply_tuple_available(
+    headers: &Headers,
+    now: u32,
+    evict_policy: u32,
+    scratch: &mut Scratch,
+) -> bool {
+    scratch.reply_tuple = scratch.translated.reversed();
+    scratch.new_flow.conflicting_flow_index = FlowTuples::NO_INDEX;
+    let Some((found, tuples, reply_index)) = resolve_reply_to_flow(&scratch.reply_tuple) else {
         return true;
     };
-    let own = ends.from.is_same(&headers.tuple);
-    let Cell([word, _]) = found.cell;
-    let over = is_over(found.cell, now, headers.tuple.protocol, yields);
-    // Who is about to have it has it.
-    let has_it = (1 - over) | (1 - (word >> 63)) & (word >> Cell::MARK_FROM);
-    if !own & (has_it & 1 != 0) {
+    let is_same_client = tuples.original.eq_branchless(&headers.tuple);
+    let RawEntry([word, _]) = found.entry;
+    let evictable = evictable_bit(found.entry, now, headers.tuple.protocol, evict_policy);
+    // An entry that another CPU has locked also counts as in use.
+    let in_use = (1 - evictable) | (1 - (word >> 63)) & (word >> RawEntry::FINGERPRINT_SHIFT);
+    if !is_same_client & (in_use & 1 != 0) {
         return false;
     }
-    work.begun.held = found.place;
-    work.begun.held_reply = leads;
+    scratch.new_flow.conflicting_flow_index = found.index;
+    scratch.new_flow.conflicting_reply_index = reply_index;
     true
 }
 
-/// Whether a flow of this cell makes room, 1 or 0: every branch here would double what the verifier
-/// walks.
+/// Returns 1 if the flow in `entry` may be evicted under `evict_policy`, and 0 otherwise. The code
+/// is branch-free because each branch would double the verifier's work.
 #[inline(always)]
-fn is_over(cell: Cell, now: u32, protocol: u8, yields: u32) -> u64 {
-    let Cell([word, second]) = cell;
-    let word = opaque(word);
-    let seen = |state: FlowState| opaque(word >> state.0.trailing_zeros()) & 1;
-    // 0 alone is less than 1.
-    let tcp = opaque(u64::from(protocol ^ Protocol::Tcp as u8)).wrapping_sub(1) >> 63;
-    let left = opaque(ticks_left((second >> 40) as u32, now).into());
-    let expired = u64::from(LONGEST).wrapping_sub(left) >> 63;
-    let reset = seen(FlowState::CLIENT_RST) | seen(FlowState::BACKEND_RST);
-    let closed = seen(FlowState::CLIENT_FIN) & seen(FlowState::BACKEND_FIN);
-    let replied = seen(FlowState::REPLIED);
-    let assured = replied & seen(FlowState::CONFIRMED);
-    let active = quiet(tcp, replied).wrapping_sub(left) >> 63;
-    // Bit 0 of it, of which nothing else is kept.
-    let yields = u64::from(yields);
-    let (closed_too, quiet_too) = (yields | yields >> 1, yields >> 1);
-    let unassured_too = yields & yields >> 1 | quiet_too & (1 - active);
-    let over = (1 - (word >> 63)) | expired | tcp & (reset | closed_too & closed);
-    (over | unassured_too & (1 - assured)) & 1
+fn evictable_bit(entry: RawEntry, now: u32, protocol: u8, evict_policy: u32) -> u64 {
+    let RawEntry([word, second]) = entry;
+    let word = hide_from_optimiser(word);
+    let state_bit = |state: FlowState| hide_from_optimiser(word >> state.0.trailing_zeros()) & 1;
+    // Branch-free test for zero: subtracting 1 sets the top bit only if the value was 0.
+    let tcp = hide_from_optimiser(u64::from(protocol ^ Protocol::Tcp as u8)).wrapping_sub(1) >> 63;
+    let remaining_ticks = hide_from_optimiser(ticks_left((second >> 40) as u32, now).into());
+    let expired = u64::from(MAX_TIMEOUT_TICKS).wrapping_sub(remaining_ticks) >> 63;
+    let reset = state_bit(FlowState::CLIENT_RST) | state_bit(FlowState::BACKEND_RST);
+    let closed = state_bit(FlowState::CLIENT_FIN) & state_bit(FlowState::BACKEND_FIN);
+    let replied = state_bit(FlowState::REPLIED);
+    let assured = replied & state_bit(FlowState::CONFIRMED);
+    let active = ticks_left_when_evictable(tcp, replied).wrapping_sub(remaining_ticks) >> 63;
+    // Only bit 0 of each of the following values matters.
+    let evict_policy = u64::from(evict_policy);
+    let (evict_closed, evict_idle) = (evict_policy | evict_policy >> 1, evict_policy >> 1);
+    let evict_unassured = evict_policy & evict_policy >> 1 | evict_idle & (1 - active);
+    let evictable = (1 - (word >> 63)) | expired | tcp & (reset | evict_closed & closed);
+    (evictable | evict_unassured & (1 - assured)) & 1
 }
 
-/// Takes the tuple of its replies from the flow in [`Begun::held`], and its record with it: what its
-/// client still sends would go where the tuple does.
+/// Evicts the conflicting flow noted in [`Scratch::new_flow`], if any. Its flow entry is removed
+/// along with its reply entry, because its client's packets would otherwise reach the new flow's
+/// connection.
 #[inline(always)]
-pub fn forget_held(work: &Work) {
-    if dry_run() || work.begun.held == Ends::NONE {
+pub fn evict_conflicting_flow(scratch: &Scratch) {
+    if is_dry_run() || scratch.new_flow.conflicting_flow_index == FlowTuples::NO_INDEX {
         return;
     }
-    forget_reply(work.begun.held_reply, work.begun.held);
-    let Some(cell) = table::read(&FLOWS, work.begun.held) else {
+    remove_reply_entry(
+        scratch.new_flow.conflicting_reply_index,
+        scratch.new_flow.conflicting_flow_index,
+    );
+    let Some(entry) = table::read_entry(&FLOWS, scratch.new_flow.conflicting_flow_index) else {
         return;
     };
-    let place = work.begun.held;
-    // Unless it has changed hands since.
-    let has_it = ends(place).is_some_and(|ends| ends.reply == work.begun.held_reply);
-    if has_it && cell.is_taken() && table::claim(&FLOWS, Found { place, cell }) {
-        table::release(&FLOWS, place);
+    let flow_index = scratch.new_flow.conflicting_flow_index;
+    // Free the entry only if it has not been reused for another flow in the meantime.
+    let is_same_flow = flow_tuples_at(flow_index)
+        .is_some_and(|tuples| tuples.reply_index == scratch.new_flow.conflicting_reply_index);
+    if is_same_flow
+        && entry.is_occupied()
+        && table::try_lock_entry(
+            &FLOWS,
+            EntrySnapshot {
+                index: flow_index,
+                entry,
+            },
+        )
+    {
+        table::free_locked_entry(&FLOWS, flow_index);
     }
 }
 
-/// Takes the tuple of its replies from the flow at `owner`, if it still has that by this cell.
+/// Removes the entry at `reply_index` from `REPLIES` if it still belongs to the flow at
+/// `flow_index`.
 #[inline(always)]
-pub fn forget_reply(reply: u32, owner: u32) {
-    table::withdraw(&REPLIES, reply, owner);
+pub fn remove_reply_entry(reply_index: u32, flow_index: u32) {
+    table::free_entry_if_owned_by(&REPLIES, reply_index, flow_index);
 }
 
-/// Records [`Work::begun`] as [`Begun::ways`] says, its replies as those to [`Work::to`], which
-/// [`is_free`] has looked at.
+/// Inserts [`Scratch::new_flow`] into the flow table, and into `REPLIES` if its replies are
+/// tracked. [`is_reply_tuple_available`] must have checked the reply tuple first.
 #[inline(always)]
-pub fn store(headers: &Headers, work: &Work) -> Result<(), Verdict> {
-    if dry_run() {
+pub fn insert_flow_entry(headers: &Headers, scratch: &Scratch) -> Result<(), Verdict> {
+    if is_dry_run() {
         return Ok(());
     }
-    forget_held(work);
-    let key = table::key(&headers.tuple);
-    let found = match table::find(&FLOWS, &key) {
+    evict_conflicting_flow(scratch);
+    let key = table::flow_key(&headers.tuple);
+    let found = match table::find_entry(&FLOWS, &key) {
         Some(found) => {
-            // Another tuple with the same mark: one of the two must do without.
-            let same = ends(found.place).is_some_and(|ends| ends.from.is_same(&headers.tuple));
-            if !same {
+            // If a different tuple has the same fingerprint, the new flow cannot be inserted.
+            let is_same_tuple = flow_tuples_at(found.index)
+                .is_some_and(|tuples| tuples.original.eq_branchless(&headers.tuple));
+            if !is_same_tuple {
                 return Err(Verdict::TupleClash);
             }
-            table::claim(&FLOWS, found).then_some(found)
+            table::try_lock_entry(&FLOWS, found).then_some(found)
         }
         None => {
-            let now = work.arrival.now;
-            table::take(&FLOWS, &key, |first, second| {
-                table::by_ticks_left(first, second, now)
+            let now = scratch.classification.now;
+            table::allocate_entry(&FLOWS, &key, |first, second| {
+                table::cost_by_remaining_lifetime(first, second, now)
             })
         }
     };
-    let place = found.ok_or(Verdict::TableFull)?.place;
-    let ends = ENDS.get_ptr_mut(place).ok_or(Verdict::TableFull)?;
-    // SAFETY: a map value outlives the program run, and the cell is this run's.
-    let ends = unsafe { &mut *ends };
-    // The flow that was here before.
-    forget_reply(ends.reply, place);
-    ends.from = headers.tuple;
-    ends.to = work.to;
-    ends.service = work.begun.service;
-    ends.reply = Ends::NONE;
-    if work.begun.ways == Recorded::BothWays as u32 {
-        let taken = lead(place, &key, &headers.tuple, work);
-        if taken.is_none() {
-            table::release(&FLOWS, place);
+    let flow_index = found.ok_or(Verdict::TableFull)?.index;
+    let tuples = FLOW_TUPLES
+        .get_ptr_mut(flow_index)
+        .ok_or(Verdict::TableFull)?;
+    // SAFETY: a map value outlives the program run, and this CPU has locked the entry.
+    let tuples = unsafe { &mut *tuples };
+    // Remove the reply entry of the flow that previously used this index.
+    remove_reply_entry(tuples.reply_index, flow_index);
+    tuples.original = headers.tuple;
+    tuples.translated = scratch.translated;
+    tuples.service = scratch.new_flow.service_index;
+    tuples.reply_index = FlowTuples::NO_INDEX;
+    if scratch.new_flow.directions == TrackedDirections::RequestsAndReplies as u32 {
+        let reply_index = insert_reply_entry(flow_index, &key, &headers.tuple, scratch);
+        if reply_index.is_none() {
+            table::free_locked_entry(&FLOWS, flow_index);
         }
-        ends.reply = taken.ok_or(Verdict::TupleClash)?;
+        tuples.reply_index = reply_index.ok_or(Verdict::TupleClash)?;
     } else {
-        ends.to.protocol = 0;
+        tuples.translated.protocol = 0;
     }
-    let cell = work.begun.flow.cell(key.mark);
-    table::publish(&FLOWS, place, cell);
-    // Of two CPUs that record the same flow at least one finds the other here.
-    if table::is_contested(&FLOWS, &key, place) {
-        if table::claim(&FLOWS, Found { place, cell }) {
-            forget_reply(ends.reply, place);
-            table::release(&FLOWS, place);
+    let entry = scratch.new_flow.flow.to_entry(key.fingerprint);
+    table::publish_entry(&FLOWS, flow_index, entry);
+    // If two CPUs insert the same flow at once, at least one of them sees the other's entry here.
+    if table::has_duplicate_entry(&FLOWS, &key, flow_index) {
+        if table::try_lock_entry(
+            &FLOWS,
+            EntrySnapshot {
+                index: flow_index,
+                entry,
+            },
+        ) {
+            remove_reply_entry(tuples.reply_index, flow_index);
+            table::free_locked_entry(&FLOWS, flow_index);
         }
         return Err(Verdict::TupleClash);
     }
-    if work.begun.flow.backend != BackendId::FORMER {
-        counters::flow(work.begun.service, work.begun.flow.backend);
+    if scratch.new_flow.flow.backend != BackendId::PREVIOUS_OWNER {
+        counters::add_flow(
+            scratch.new_flow.service_index,
+            scratch.new_flow.flow.backend,
+        );
     }
     Ok(())
 }
 
-/// Makes [`Work::reply_key`] known as of the flow at `place`, which is `from` its client; gives the
-/// cell of it.
+/// Inserts [`Scratch::reply_tuple`] into `REPLIES` for the flow at `flow_index`. Returns the new
+/// entry's index, or `None` if the table is full or another CPU won the race.
 #[inline(always)]
-fn lead(place: u32, client: &Key, from: &Tuple, work: &Work) -> Option<u32> {
-    reply_filter::note(&work.reply_key);
-    let key = table::reply_key(&work.reply_key);
-    let leads = table::take(&REPLIES, &key, table::only_free)?.place;
-    // SAFETY: a map value outlives the program run, and the cell is this run's.
-    let known = unsafe { &mut *reply(leads)? };
-    known.hash = key.hash;
-    known.from = *from;
-    known.backend = work.begun.flow.backend;
-    known.service = work.begun.service;
-    let first = key.mark | u64::from(stale(work.arrival.now));
-    let owner = Reply::owned(place, client);
-    table::publish(&REPLIES, leads, Cell([first, owner]));
-    // Of two CPUs that want the same tuple at least one finds the other here.
-    if table::is_contested(&REPLIES, &key, leads) {
-        forget_reply(leads, place);
+fn insert_reply_entry(
+    flow_index: u32,
+    client_key: &HashedTuple,
+    client_tuple: &Tuple,
+    scratch: &Scratch,
+) -> Option<u32> {
+    reply_filter::mark_tuple(&scratch.reply_tuple);
+    let key = table::reply_key(&scratch.reply_tuple);
+    let reply_index = table::allocate_entry(&REPLIES, &key, table::cost_without_eviction)?.index;
+    // SAFETY: a map value outlives the program run, and this CPU has locked the entry.
+    let reply = unsafe { &mut *reply_data_ptr(reply_index)? };
+    reply.hash = key.hash;
+    reply.client_tuple = *client_tuple;
+    reply.backend = scratch.new_flow.flow.backend;
+    reply.service = scratch.new_flow.service_index;
+    let first_word =
+        key.fingerprint | u64::from(expired_refresh_deadline(scratch.classification.now));
+    let owner = ReplyData::encode_flow_ref(flow_index, client_key);
+    table::publish_entry(&REPLIES, reply_index, RawEntry([first_word, owner]));
+    // If two CPUs insert the same tuple at once, at least one of them sees the other's entry here.
+    if table::has_duplicate_entry(&REPLIES, &key, reply_index) {
+        remove_reply_entry(reply_index, flow_index);
         return None;
     }
-    Some(leads)
+    Some(reply_index)
 }

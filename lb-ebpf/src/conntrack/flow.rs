@@ -1,344 +1,400 @@
-//! Flows: which backend serves one, and which flow a reply belongs to.
+//! Connection tracking: looks up the backend of an existing flow, prepares new flows, and matches
+//! replies to their flows.
 
 use aya_ebpf::helpers::generated::{bpf_jiffies64, bpf_ktime_get_coarse_ns};
 use lb_common::{
-    Addr, Backend, BackendId, Ends, Entry, Flow, FlowState, Mode, Protocol, SnatSource, Tuple,
-    device::LOW_PORTS,
-    flow::{self, tcp_flag, tick},
+    Addr, Backend, BackendId, Flow, FlowState, FlowTuples, FrontendValue, Mode, Protocol,
+    SnatSource, Tuple,
+    device::MIN_STATELESS_PORT,
+    flow::{self, ns_to_ticks, tcp_flag},
 };
 
 use crate::{
     conntrack::{
-        entry::{self, Yields},
+        entry::{self, EvictPolicy},
         pod_ip, reply_filter, snat,
-        table::{self, Found},
+        table::{self, EntrySnapshot},
         vip_clients,
     },
-    maps::{BACKENDS, CLOCK, FLOWS, LEAVE_GONE, NEAR_SOURCES, dry_run},
-    packet::{headers::Headers, view::opaque},
+    maps::{BACKENDS, CLOCK, FLOWS, LEAVE_GONE, SNAT_ADDRS, is_dry_run},
+    packet::{headers::Headers, view::hide_from_optimiser},
     support::{
         block, counters,
-        scratch::{Recorded, Work},
+        scratch::{Scratch, TrackedDirections},
     },
 };
 
-/// The current tick of the flows' clock, as this CPU has read it in this jiffy, or in the one
-/// before where the clock was about to move: jiffies need no call.
+/// Returns the current tick (about 1.07 s) of the flow clock. Each CPU caches the value for one
+/// jiffy, because reading jiffies needs no helper call, so the result can lag by up to a jiffy.
 #[inline(always)]
-pub fn now() -> u32 {
-    // SAFETY: a helper without arguments.
+pub fn current_tick() -> u32 {
+    // SAFETY: the helper takes no arguments.
     let jiffies = unsafe { bpf_jiffies64() } << 32;
-    // SAFETY: as above.
-    let ask = || tick(unsafe { bpf_ktime_get_coarse_ns() });
-    let Some(read) = CLOCK.get_ptr_mut(0) else {
-        return ask();
+    // SAFETY: the helper takes no arguments.
+    let read_clock = || ns_to_ticks(unsafe { bpf_ktime_get_coarse_ns() });
+    let Some(cached) = CLOCK.get_ptr_mut(0) else {
+        return read_clock();
     };
-    // SAFETY: this CPU's copy. A process that connects may be interrupted here: one word is read
-    // and stored as a whole.
-    let word = unsafe { read.read_volatile() };
+    // SAFETY: the value is per-CPU. A socket hook may be interrupted here, but the value is one
+    // word that is read and written atomically.
+    let word = unsafe { cached.read_volatile() };
     if word >> 32 << 32 == jiffies {
         return word as u32;
     }
-    let now = ask();
-    // SAFETY: as above.
-    unsafe { read.write_volatile(jiffies | u64::from(now)) };
+    let now = read_clock();
+    // SAFETY: the value is per-CPU and is written as one word.
+    unsafe { cached.write_volatile(jiffies | u64::from(now)) };
     now
 }
 
-/// What the flow table says of a packet from a client.
-pub enum Known {
-    /// A live flow's backend; how it is reached is in [`Work::mode`], the packet as it sees
-    /// it in [`Work::to`].
+/// The result of looking up a client's packet in the flow table.
+pub enum FlowLookup {
+    /// The flow is live and uses this backend. The mode is in [`Scratch::forwarding_mode`], and the
+    /// translated tuple in [`Scratch::translated`].
     Live(&'static Backend),
-    /// A flow whose backend is gone.
-    Orphan,
-    /// One that began at the node that had the VIP before.
-    Former,
-    /// Nothing, or nothing that still counts.
-    Unknown,
+    /// The flow has an entry, but its backend is gone.
+    BackendGone,
+    /// The flow started on the node that previously owned the VIP.
+    PreviousOwner,
+    /// The flow has no entry, or its entry is no longer valid.
+    NotFound,
 }
 
-/// A backend entry that serves flows of exactly this id.
+/// Returns the backend with this ID, unless it has been removed or its index has been reused.
 #[inline(always)]
-pub fn backend(id: BackendId) -> Option<&'static Backend> {
+pub fn lookup_backend(id: BackendId) -> Option<&'static Backend> {
     BACKENDS
         .get(id.index())
-        .filter(|backend| backend.serves(id))
+        .filter(|backend| backend.exists_with_id(id))
 }
 
-/// The same, of those that answer as far as is known.
+/// Returns the backend with this ID, unless it has been removed or is known to have failed.
 #[inline(always)]
-pub fn answering_backend(id: BackendId) -> Option<&'static Backend> {
+pub fn lookup_healthy_backend(id: BackendId) -> Option<&'static Backend> {
     BACKENDS
         .get(id.index())
-        .filter(|backend| backend.answers(id))
+        .filter(|backend| backend.is_healthy_with_id(id))
 }
 
-/// The backend that a known flow goes on with, which may be gone where connections are
-/// left to such: it is the one that they began with, and answers them as long as it can.
+/// Returns the backend that an established flow continues to use. If `LEAVE_GONE` is set, a TCP
+/// flow keeps even a removed backend, which may still serve its existing connections.
 #[inline(always)]
-pub fn kept_backend(id: BackendId, protocol: u8) -> Option<&'static Backend> {
-    let left = LEAVE_GONE.load() != 0 && protocol == Protocol::Tcp as u8;
-    BACKENDS
-        .get(id.index())
-        .filter(|backend| backend.serves(id) || left && backend.is(id) && !id.is_none())
+pub fn backend_for_established_flow(id: BackendId, protocol: u8) -> Option<&'static Backend> {
+    let allow_removed = LEAVE_GONE.load() != 0 && protocol == Protocol::Tcp as u8;
+    BACKENDS.get(id.index()).filter(|backend| {
+        backend.exists_with_id(id) || allow_removed && backend.has_id(id) && !id.is_none()
+    })
 }
 
-/// Looks the client's packet up and keeps the flow it belongs to fresh: only if that has a port of its
-/// own where `nat` says so.
+/// Looks up the flow of a client's packet and refreshes its timeout. With `nat_only`, ignores flows
+/// whose source port is not translated.
 #[inline(always)]
-pub fn find(headers: &Headers, now: u32, nat: bool, work: &mut Work) -> Known {
-    let Some((found, ends)) = entry::find(&headers.tuple) else {
-        return Known::Unknown;
+pub fn lookup_client_flow(
+    headers: &Headers,
+    now: u32,
+    nat_only: bool,
+    scratch: &mut Scratch,
+) -> FlowLookup {
+    let Some((found, tuples)) = entry::find_flow_entry(&headers.tuple) else {
+        return FlowLookup::NotFound;
     };
-    let flow = Flow::read(found.cell);
-    if flow.is_expired(now) || nat && !flow.state.has(FlowState::NAT) {
-        return Known::Unknown;
+    let flow = Flow::from_entry(found.entry);
+    if flow.is_expired(now) || nat_only && !flow.state.contains(FlowState::NAT) {
+        return FlowLookup::NotFound;
     }
-    if headers.opens() && flow.state.is_closing() {
-        return Known::Unknown;
+    if headers.is_initial_syn() && flow.state.is_closing() {
+        return FlowLookup::NotFound;
     }
-    if flow.backend == BackendId::FORMER && !headers.opens() {
-        refresh(
+    if flow.backend == BackendId::PREVIOUS_OWNER && !headers.is_initial_syn() {
+        refresh_flow(
             found,
-            seen(flow.state, headers.tcp_flags, true),
+            state_after_client_packet(flow.state, headers.tcp_flags, true),
             headers.is_tcp(),
             now,
         );
-        return Known::Former;
+        return FlowLookup::PreviousOwner;
     }
-    // A client that tries to connect once more, or that has no connection, is better off
-    // elsewhere than with a backend that does not answer.
-    let kept = if headers.opens() || headers.tuple.protocol == Protocol::Udp as u8 {
-        answering_backend(flow.backend)
-    } else {
-        kept_backend(flow.backend, headers.tuple.protocol)
+    // A retransmitted SYN or a UDP datagram is better sent to another backend than to one that has
+    // failed.
+    let usable_backend =
+        if headers.is_initial_syn() || headers.tuple.protocol == Protocol::Udp as u8 {
+            lookup_healthy_backend(flow.backend)
+        } else {
+            backend_for_established_flow(flow.backend, headers.tuple.protocol)
+        };
+    let Some(backend) = usable_backend else {
+        return FlowLookup::BackendGone;
     };
-    let Some(backend) = kept else {
-        return Known::Orphan;
-    };
-    let (mode, nat) = (mode(backend, flow.state), flow.state.has(FlowState::NAT));
-    if nat {
-        work.to = ends.to;
-        if !table::is_still(&FLOWS, found) {
-            return Known::Unknown;
+    let (mode, is_nat) = (
+        effective_mode(backend, flow.state),
+        flow.state.contains(FlowState::NAT),
+    );
+    if is_nat {
+        scratch.translated = tuples.translated;
+        if !table::has_same_fingerprint(&FLOWS, found) {
+            return FlowLookup::NotFound;
         }
     } else {
-        redirect(&mut work.to, &headers.tuple, backend, mode);
+        dnat_tuple(&mut scratch.translated, &headers.tuple, backend, mode);
     }
-    let restored = !nat && is_restored(backend, work.arrival.entry, &headers.tuple);
-    let state = seen(flow.state, headers.tcp_flags, mode == Mode::Dsr || restored);
-    refresh(found, state, headers.is_tcp(), now);
-    work.mode = mode as u32;
-    Known::Live(backend)
+    let stateless_rev_nat =
+        !is_nat && uses_stateless_rev_nat(backend, scratch.classification.frontend, &headers.tuple);
+    let state = state_after_client_packet(
+        flow.state,
+        headers.tcp_flags,
+        mode == Mode::Dsr || stateless_rev_nat,
+    );
+    refresh_flow(found, state, headers.is_tcp(), now);
+    scratch.forwarding_mode = mode as u32;
+    FlowLookup::Live(backend)
 }
 
-/// Notes that a packet in tick `now` has brought a flow to `state`; tells whether that is known now.
+/// Sets a flow's state and restarts its timeout at tick `now`. Returns whether the entry was
+/// updated.
 #[inline(always)]
-pub fn refresh(found: Found, state: FlowState, tcp: bool, now: u32) -> bool {
-    let flow = Flow::read(found.cell).refreshed(now, state, tcp);
-    !dry_run() && table::change(&FLOWS, found, flow.cell(found.cell.0[0]))
+pub fn refresh_flow(found: EntrySnapshot, state: FlowState, is_tcp: bool, now: u32) -> bool {
+    let flow = Flow::from_entry(found.entry).refreshed(now, state, is_tcp);
+    !is_dry_run() && table::try_update_entry(&FLOWS, found, flow.to_entry(found.entry.0[0]))
 }
 
-/// How the packets of a flow in `state` reach its backend: `nat` where the flow was begun so,
-/// though the backend is on a peer.
+/// Returns the forwarding mode of a flow. A flow that was created with NAT keeps using `nat` even
+/// if its backend's mode is `dsr`.
 #[inline(always)]
-pub fn mode(backend: &Backend, state: FlowState) -> Mode {
+pub fn effective_mode(backend: &Backend, state: FlowState) -> Mode {
     match backend.mode() {
-        Mode::Dsr if state.has(FlowState::NAT) => Mode::Nat,
+        Mode::Dsr if state.contains(FlowState::NAT) => Mode::Nat,
         mode => mode,
     }
 }
 
-/// Whether replies of a local backend to what the `client` sends by `entry` are restored without a
-/// record.
+/// Returns whether a local backend's replies to this client and frontend can get reverse NAT
+/// without a flow entry.
 #[inline(always)]
-pub fn is_restored(backend: &Backend, entry: Entry, client: &Tuple) -> bool {
-    backend.restored != 0 && !entry.is_recorded() && client.src_port.get() >= LOW_PORTS
+pub fn uses_stateless_rev_nat(backend: &Backend, frontend: FrontendValue, client: &Tuple) -> bool {
+    backend.stateless_rev_nat != 0
+        && !frontend.needs_flow_entries()
+        && client.src_port.get() >= MIN_STATELESS_PORT
 }
 
-/// The state of a flow after a packet from its client, who is `alone` where nobody sees which
-/// flow the replies are of.
+/// Returns a flow's state after a packet from its client. `replies_untracked` is true if replies
+/// never update the flow, as with DSR and stateless reverse NAT.
 #[inline(always)]
-pub fn seen(state: FlowState, tcp_flags: u8, alone: bool) -> FlowState {
-    if alone {
-        state.after_client_alone(tcp_flags)
+pub fn state_after_client_packet(
+    state: FlowState,
+    tcp_flags: u8,
+    replies_untracked: bool,
+) -> FlowState {
+    if replies_untracked {
+        state.after_client_packet_one_way(tcp_flags)
     } else {
-        state.after_client(tcp_flags)
+        state.after_client_packet(tcp_flags)
     }
 }
 
-/// Writes the client's packet to `to` as a backend shall see it, in a mode that leaves its source
-/// as it is.
+/// Copies the client's tuple to `translated` and replaces the destination with the backend's
+/// address and port, except in `dsr` mode. The source is unchanged.
 #[inline(always)]
-pub fn redirect(to: &mut Tuple, client: &Tuple, backend: &Backend, mode: Mode) {
-    *to = *client;
+pub fn dnat_tuple(translated: &mut Tuple, client: &Tuple, backend: &Backend, mode: Mode) {
+    *translated = *client;
     if mode != Mode::Dsr {
-        to.dst = backend.addr.by_words();
-        to.dst_port = backend.port;
+        translated.dst = backend.addr.copy_by_words();
+        translated.dst_port = backend.port;
     }
 }
 
-/// Begins a flow to a `local` backend, or goes on with one that has no record; the packet as it
-/// shall see it is in [`Work::to`]. It is recorded where `records` says so, or where its replies
-/// need that. False where the backend might see two flows as one, since the client may use one port
-/// towards two frontends of it, or towards a frontend and itself.
+/// Sets up a new or so far stateless flow to a `local` backend, and stores the translated tuple in
+/// [`Scratch::translated`]. A flow entry is requested if `needs_flow_entry` is set or reverse NAT
+/// requires one.
+///
+/// Returns false if the backend could confuse the flow with another, because the client may use the
+/// same source port for two of the backend's frontends, or for a frontend and the pod IP.
 #[inline(always)]
-pub fn create_local(
+pub fn try_prepare_local_flow(
     headers: &Headers,
-    entry: Entry,
+    frontend: FrontendValue,
     backend: &Backend,
-    records: bool,
+    needs_flow_entry: bool,
     now: u32,
-    work: &mut Work,
+    scratch: &mut Scratch,
 ) -> bool {
     let client = &headers.tuple;
-    let restored = is_restored(backend, entry, client);
-    vip_clients::greet(&client.src);
-    // Of the primary frontend's flows from such a port there is no record.
-    let unseen = backend.restored != 0 && client.src_port.get() >= LOW_PORTS;
-    if headers.opens() && entry.is_recorded() && unseen {
+    let stateless_rev_nat = uses_stateless_rev_nat(backend, frontend, client);
+    vip_clients::insert_vip_client(&client.src);
+    // Flows from this port to the backend's stateless frontend have no entry, so a collision would
+    // go unnoticed.
+    let may_collide_with_stateless =
+        backend.stateless_rev_nat != 0 && client.src_port.get() >= MIN_STATELESS_PORT;
+    if headers.is_initial_syn() && frontend.needs_flow_entries() && may_collide_with_stateless {
         return false;
     }
-    begin(headers, backend, restored, now, work);
-    redirect(&mut work.to, client, backend, Mode::Local);
-    // Where another's connection was closed, the backend's socket may be in TIME_WAIT: it would not
-    // take this one, and the client would try again after a second.
-    let free = entry::is_free(headers, now, Yields::Nothing as u32, work);
-    if !free || headers.opens() && pod_ip::is_open(&work.reply_key, now) {
+    init_new_flow(headers, backend, stateless_rev_nat, now, scratch);
+    dnat_tuple(&mut scratch.translated, client, backend, Mode::Local);
+    // Do not reuse the tuple of another flow's closed connection. The backend's socket may be in
+    // TIME_WAIT and ignore the SYN, which would delay the client by a second.
+    let free =
+        entry::is_reply_tuple_available(headers, now, EvictPolicy::ExpiredOrReset as u32, scratch);
+    if !free || headers.is_initial_syn() && pod_ip::has_live_pod_ip_flow(&scratch.reply_tuple, now)
+    {
         return false;
     }
-    if restored {
-        pod_ip::forget(&work.reply_key);
+    if stateless_rev_nat {
+        pod_ip::remove_pod_ip_flow(&scratch.reply_tuple);
     }
-    if records || !restored {
-        let ways = if restored {
-            Recorded::OneWay
+    if needs_flow_entry || !stateless_rev_nat {
+        let directions = if stateless_rev_nat {
+            TrackedDirections::RequestsOnly
         } else {
-            Recorded::BothWays
+            TrackedDirections::RequestsAndReplies
         };
-        work.begun.records(ways, entry.service());
+        scratch
+            .new_flow
+            .request_tracking(directions, frontend.service());
     } else {
-        entry::forget_held(work);
-        counters::begun(headers, entry.service(), backend.id);
+        entry::evict_conflicting_flow(scratch);
+        counters::add_flow_if_syn(headers, frontend.service(), backend.id);
     }
     true
 }
 
-/// Begins a flow to a `dsr` backend, and records it where `records` says so. Its replies do not
-/// come by.
+/// Sets up a new flow to a `dsr` backend, and requests a flow entry if `needs_flow_entry` is set.
+/// Replies do not pass through this node, so they are not tracked.
 #[inline(always)]
-pub fn create_dsr(
+pub fn prepare_dsr_flow(
     headers: &Headers,
     service: u32,
     backend: &Backend,
-    records: bool,
+    needs_flow_entry: bool,
     now: u32,
-    work: &mut Work,
+    scratch: &mut Scratch,
 ) {
-    if !records {
-        counters::begun(headers, service, backend.id);
+    if !needs_flow_entry {
+        counters::add_flow_if_syn(headers, service, backend.id);
         return;
     }
-    begin(headers, backend, true, now, work);
-    work.begun.held = Ends::NONE;
-    work.begun.records(Recorded::OneWay, service);
+    init_new_flow(headers, backend, true, now, scratch);
+    scratch.new_flow.conflicting_flow_index = FlowTuples::NO_INDEX;
+    scratch
+        .new_flow
+        .request_tracking(TrackedDirections::RequestsOnly, service);
 }
 
-/// Begins a flow to a backend by a port of `source`, which [`snat::try_port`] then finds, and records it; the
-/// packet as it shall see it is in [`Work::to`].
+/// Sets up a new flow with SNAT to `source`, requests a flow entry, and starts the source port
+/// search that [`snat::try_port`] continues. Stores the translated tuple in
+/// [`Scratch::translated`].
 #[inline(always)]
-pub fn create_nat(
+pub fn prepare_nat_flow(
     headers: &Headers,
     service: u32,
     backend: &Backend,
     source: &SnatSource,
     now: u32,
-    work: &mut Work,
+    scratch: &mut Scratch,
 ) {
-    begin(headers, backend, false, now, work);
-    work.begun.records(Recorded::BothWays, service);
-    work.begun.flow.state.0 |= FlowState::NAT.0;
-    redirect(&mut work.to, &headers.tuple, backend, Mode::Nat);
-    work.to.src = source.addr;
-    let here = backend.mode() == Mode::Local;
-    if here {
-        reply_filter::note(&headers.tuple);
+    init_new_flow(headers, backend, false, now, scratch);
+    scratch
+        .new_flow
+        .request_tracking(TrackedDirections::RequestsAndReplies, service);
+    scratch.new_flow.flow.state.0 |= FlowState::NAT.0;
+    dnat_tuple(&mut scratch.translated, &headers.tuple, backend, Mode::Nat);
+    scratch.translated.src = source.addr;
+    let backend_is_local = backend.mode() == Mode::Local;
+    if backend_is_local {
+        reply_filter::mark_tuple(&headers.tuple);
     } else {
-        work.begun.flow.source = near_source(&source.addr);
+        scratch.new_flow.flow.snat_addr_index = snat_addr_index(&source.addr);
     }
-    work.ports.here = here.into();
-    work.ports
-        .start_search(&headers.tuple, source.first_port, source.ports);
-    if here {
-        // One for each that clients use: where a connection is over, the next one from the same port
-        // fits what the backend's socket knows of it (TIME_WAIT), and no other does.
-        let mut offset = u32::from(headers.tuple.src_port.get()) & u32::from(LOW_PORTS - 1);
-        if offset >= work.ports.count {
-            offset -= work.ports.count;
+    scratch.port_search.backend_is_local = backend_is_local.into();
+    scratch
+        .port_search
+        .start_search(&headers.tuple, source.first_port, source.port_count);
+    if backend_is_local {
+        // Map each client port to a fixed translated port. A new connection from the same client
+        // port then matches the sequence numbers of the backend's TIME_WAIT socket, which a
+        // connection from another port would not.
+        let mut offset =
+            u32::from(headers.tuple.src_port.get()) & u32::from(MIN_STATELESS_PORT - 1);
+        if offset >= scratch.port_search.port_count {
+            offset -= scratch.port_search.port_count;
         }
-        work.ports.preferred = work.ports.first + offset;
+        scratch.port_search.preferred_port = scratch.port_search.first_port + offset;
     } else if headers.is_tcp() {
         // UDP has no TIME_WAIT, and its ports should stay hard to guess (RFC 6056).
-        snat::prefer_oldest_port(backend.id, &mut work.ports);
+        snat::prefer_oldest_port(backend.id, &mut scratch.port_search);
     }
 }
 
-/// Where the address stands that a `nat` flow comes from; 0 where another one does.
+/// Returns the index of an SNAT address in `SNAT_ADDRS`, or 0 if another address occupies that
+/// index.
 #[inline(always)]
-fn near_source(addr: &Addr) -> u8 {
-    let place = flow::source(addr);
-    let stands = block::entry(&NEAR_SOURCES, place.into()).unwrap_or_default();
-    let differs = addr.difference(&stands);
-    // 0 alone is less than 1; a branch would be one in all that follows.
-    let same = opaque(u64::from(differs)).wrapping_sub(1) >> 63;
-    place * same as u8
+fn snat_addr_index(addr: &Addr) -> u8 {
+    let index = flow::snat_addr_index(addr);
+    let stored_addr = block::read_element(&SNAT_ADDRS, index.into()).unwrap_or_default();
+    let difference = addr.differing_bits(&stored_addr);
+    // Branch-free test for zero. A branch would make the verifier check all following code twice.
+    let same = hide_from_optimiser(u64::from(difference)).wrapping_sub(1) >> 63;
+    index * same as u8
 }
 
-/// Records of a connection that it began at the node that had the VIP before.
+/// Requests a flow entry that marks a connection as belonging to the VIP's previous owner.
 #[inline(always)]
-pub fn create_former(headers: &Headers, now: u32, work: &mut Work) {
-    work.begun.flow = Flow::new(
-        BackendId::FORMER,
+pub fn prepare_previous_owner_flow(headers: &Headers, now: u32, scratch: &mut Scratch) {
+    scratch.new_flow.flow = Flow::new(
+        BackendId::PREVIOUS_OWNER,
         now,
-        seen(FlowState::default(), headers.tcp_flags, true),
+        state_after_client_packet(FlowState::default(), headers.tcp_flags, true),
         headers.is_tcp(),
     );
-    work.begun.held = Ends::NONE;
-    work.begun.records(Recorded::OneWay, 0);
+    scratch.new_flow.conflicting_flow_index = FlowTuples::NO_INDEX;
+    scratch
+        .new_flow
+        .request_tracking(TrackedDirections::RequestsOnly, 0);
 }
 
-/// Fills [`Work::begun`] for one that begins, of whose replies nobody is told where it is `alone`.
+/// Initialises [`Scratch::new_flow`] from the flow's first packet. `replies_untracked` is true if
+/// replies will never update the flow.
 #[inline(always)]
-fn begin(headers: &Headers, backend: &Backend, alone: bool, now: u32, work: &mut Work) {
-    let state = seen(FlowState::default(), headers.tcp_flags, alone);
-    work.begun.flow = Flow::new(backend.id, now, state, headers.is_tcp());
+fn init_new_flow(
+    headers: &Headers,
+    backend: &Backend,
+    replies_untracked: bool,
+    now: u32,
+    scratch: &mut Scratch,
+) {
+    let state =
+        state_after_client_packet(FlowState::default(), headers.tcp_flags, replies_untracked);
+    scratch.new_flow.flow = Flow::new(backend.id, now, state, headers.is_tcp());
 }
 
-/// Finds the flow that a backend's packet belongs to and keeps it fresh. The packet as its client
-/// shall see it is in `to` then; service and backend are for the counters.
+/// Looks up and refreshes the flow of a backend's reply, and stores the tuple after reverse NAT in
+/// `translated`. Returns the service index and backend for the counters.
 #[inline(always)]
-pub fn find_reply(headers: &Headers, now: u32, to: &mut Tuple) -> Option<(u32, BackendId)> {
-    let answer = entry::answer(&headers.tuple)?;
+pub fn lookup_reply_flow(
+    headers: &Headers,
+    now: u32,
+    translated: &mut Tuple,
+) -> Option<(u32, BackendId)> {
+    let reply_entry = entry::find_reply_entry(&headers.tuple)?;
     let flags = headers.tcp_flags;
-    if !answer.is_fresh(now) || tcp_flag::turns(flags) {
-        let (found, ends) = entry::find_reply(&headers.tuple)?;
-        let flow = Flow::read(found.cell);
-        // A backend that opens a connection anew answers a client that reached it directly, by a
-        // port that the flow had before: so is all that follows.
-        let opens = flags & tcp_flag::SYN != 0;
-        let over = flow.is_expired(now) && !flow.state.has(FlowState::NAT);
-        if !dry_run() && opens && (flow.state.is_left() || over) {
-            entry::forget_reply(ends.reply, found.place);
+    if !reply_entry.was_recently_refreshed(now) || tcp_flag::changes_tcp_state(flags) {
+        let (found, tuples) = entry::find_flow_by_reply(&headers.tuple)?;
+        let flow = Flow::from_entry(found.entry);
+        // A SYN-ACK after the flow has ended answers a client that connected directly to the pod IP
+        // from the same port. Remove the reply entry, so that the new connection does not get
+        // reverse NAT.
+        let has_syn = flags & tcp_flag::SYN != 0;
+        let expired_without_nat = flow.is_expired(now) && !flow.state.contains(FlowState::NAT);
+        if !is_dry_run() && has_syn && (flow.state.backend_may_reuse_tuple() || expired_without_nat)
+        {
+            entry::remove_reply_entry(tuples.reply_index, found.index);
             return None;
         }
-        let state = flow.state.after_backend(flags);
-        if refresh(found, state, headers.is_tcp(), now) {
-            answer.note(now, state, headers.is_tcp());
+        let state = flow.state.after_backend_packet(flags);
+        if refresh_flow(found, state, headers.is_tcp(), now) {
+            reply_entry.mark_refreshed(now, state, headers.is_tcp());
         }
     }
-    let reply = answer.reply;
-    *to = reply.from.reversed();
+    let reply = reply_entry.reply;
+    *translated = reply.client_tuple.reversed();
     let (service, backend) = (reply.service, reply.backend);
-    answer.is_still().then_some((service, backend))
+    reply_entry.is_still_valid().then_some((service, backend))
 }

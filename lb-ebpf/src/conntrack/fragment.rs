@@ -1,46 +1,48 @@
-//! Fragments: only the first has ports, so it leaves a note for the others.
+//! IP fragment tracking. Only the first fragment carries the ports, so they are cached for the
+//! later fragments.
 //!
-//! A later one that comes before it finds none and is dropped: as with every balancer
-//! that does not hold fragments back, order matters. Networks keep it nearly always.
+//! A later fragment that arrives before the first is dropped, as in any load balancer that does not
+//! queue fragments. Networks rarely reorder them.
 
-use lb_common::{Port, flow::is_past};
+use lb_common::{Port, flow::has_expired};
 
 use crate::{
-    maps::{FRAGMENTS, dry_run},
-    packet::headers::{Fragment, Headers},
+    maps::{FRAGMENTS, is_dry_run},
+    packet::headers::{FragmentKind, Headers},
 };
 
-/// Ticks for which a first fragment is remembered (RFC 8200: a receiver waits 60 s for
-/// all; Linux 30).
-const LIFETIME: u32 = 30;
+/// Time for which the ports of a first fragment are cached, in ticks of about one second. Linux
+/// waits 30 s for reassembly, and RFC 8200 specifies 60 s.
+const LIFETIME_TICKS: u32 = 30;
 
-/// Gives a later fragment the ports of its first; false where that was not seen.
+/// Fills in the ports of a non-first fragment from the cache. Returns false if the first fragment
+/// was not seen or its entry has expired.
 #[inline(always)]
-pub fn find(headers: &mut Headers, now: u32) -> bool {
-    if headers.fragment != Fragment::Later {
+pub fn fill_in_ports(headers: &mut Headers, now: u32) -> bool {
+    if headers.fragment != FragmentKind::Later {
         return true;
     }
     let key = headers.fragment_key();
-    // SAFETY: one word.
-    let Some(&note) = (unsafe { FRAGMENTS.get(&key) }) else {
+    // SAFETY: the value is one word, so it cannot be torn.
+    let Some(&entry) = (unsafe { FRAGMENTS.get(&key) }) else {
         return false;
     };
-    headers.tuple.src_port = Port::from_word(note as u16);
-    headers.tuple.dst_port = Port::from_word((note >> 16) as u16);
-    // Another CPU may have noted it by a clock that is a tick ahead.
-    !is_past((note >> 32) as u32, now)
+    headers.tuple.src_port = Port::from_network_order(entry as u16);
+    headers.tuple.dst_port = Port::from_network_order((entry >> 16) as u16);
+    // The entry may have been written by a CPU whose clock is one tick ahead.
+    !has_expired((entry >> 32) as u32, now)
 }
 
-/// Notes the ports of a first fragment that is forwarded.
+/// Caches the ports of a forwarded first fragment. Does nothing for other packets.
 #[inline(always)]
-pub fn record(headers: &Headers, now: u32) {
-    if headers.fragment != Fragment::First || dry_run() {
+pub fn cache_ports(headers: &Headers, now: u32) {
+    if headers.fragment != FragmentKind::First || is_dry_run() {
         return;
     }
     let key = headers.fragment_key();
-    let ports =
-        u64::from(headers.tuple.src_port.word()) | u64::from(headers.tuple.dst_port.word()) << 16;
-    let note = ports | u64::from(now.wrapping_add(LIFETIME)) << 32;
-    // Without room the others are dropped and counted.
-    let _ = FRAGMENTS.insert(&key, &note, 0);
+    let ports = u64::from(headers.tuple.src_port.network_order())
+        | u64::from(headers.tuple.dst_port.network_order()) << 16;
+    let entry = ports | u64::from(now.wrapping_add(LIFETIME_TICKS)) << 32;
+    // If the insert fails, the later fragments are dropped and counted.
+    let _ = FRAGMENTS.insert(&key, &entry, 0);
 }

@@ -1,214 +1,223 @@
-//! Tracking of the stack's own connections, see [`lb_common::host_flow`].
+//! Tracking of the host's own connections (host flows) on addresses that Naru also uses.
 //!
 //! TC egress sees a connection after the socket layer or netfilter has chosen its source port. If a
-//! `nat` flow already uses that tuple, the connection gets another port here, and TC ingress restores
-//! the original one.
+//! `nat` flow already uses that tuple, the connection gets another port here, and TC ingress
+//! restores the original one.
 
 use lb_common::{
-    AddressUse, Flow, FlowState, Frontend, Hook, HostFlow, Port, Tuple, Verdict,
+    AddressRoles, Flow, FlowState, Frontend, Hook, HostFlow, Port, Tuple, Verdict,
     config::DEFAULT_SNAT_PORTS, flow::tcp_flag,
 };
 
 use crate::{
-    conntrack::entry::{self, Yields},
-    maps::{ADDRESSES, ADOPTIONS, FRONTENDS, HOST_FLOWS, HOST_PORTS, dry_run},
+    conntrack::entry::{self, EvictPolicy},
+    maps::{ADDRESSES, ADOPTIONS, FRONTENDS, HOST_FLOWS, HOST_PORTS, is_dry_run},
     packet::{
-        frame::{Context, Tag},
+        frame::{Context, TcIndexFlag},
         headers::Headers,
     },
     support::{
-        atomic::exchange,
-        plan::{Plan, Step},
-        scratch::{Counted, Work},
+        atomic::compare_and_swap,
+        plan::{PacketPlan, Step},
+        scratch::{Scratch, StatsDirection},
     },
 };
 
-/// The result of looking up a packet that the stack sends.
-pub enum Outbound {
-    /// The packet leaves as it is.
+/// The source port translation that a packet sent by the host needs.
+pub enum OutboundAction {
+    /// The packet is sent without translation.
     Unchanged,
-    /// The packet leaves as [`Work::to`].
+    /// The packet must be rewritten to [`Scratch::translated`].
     Translated,
-    /// The packet begins a connection, which needs a free port out of [`Work::ports`].
+    /// The packet starts a connection, which needs a free source port from
+    /// [`Scratch::port_search`].
     NeedsPort,
 }
 
-/// A live entry of `HOST_FLOWS`.
-struct Found {
-    word: *mut u64,
+/// An unexpired entry of `HOST_FLOWS`: a pointer to it, and its value at the time of the lookup.
+struct HostFlowEntry {
+    value_ptr: *mut u64,
     flow: HostFlow,
 }
 
-impl Found {
+impl HostFlowEntry {
     /// Replaces the entry, unless another CPU has changed it since the lookup.
     #[inline(always)]
-    fn update(&self, flow: HostFlow) {
-        if flow != self.flow && !dry_run() {
-            exchange(self.word, self.flow.0, flow.0);
+    fn try_replace(&self, flow: HostFlow) {
+        if flow != self.flow && !is_dry_run() {
+            compare_and_swap(self.value_ptr, self.flow.0, flow.0);
         }
     }
 }
 
 #[inline(always)]
-fn lookup(inbound: &Tuple, now: u32) -> Option<Found> {
-    let word = HOST_FLOWS.get_ptr_mut(inbound)?.cast::<u64>();
-    // SAFETY: an aligned word of a map value.
-    let flow = HostFlow(unsafe { word.read_volatile() });
-    (!flow.is_expired(now)).then_some(Found { word, flow })
+fn lookup_host_flow(inbound: &Tuple, now: u32) -> Option<HostFlowEntry> {
+    let value_ptr = HOST_FLOWS.get_ptr_mut(inbound)?.cast::<u64>();
+    // SAFETY: an aligned word in a map value.
+    let flow = HostFlow(unsafe { value_ptr.read_volatile() });
+    (!flow.is_expired(now)).then_some(HostFlowEntry { value_ptr, flow })
 }
 
 #[inline(always)]
-fn remove(inbound: &Tuple) {
-    if !dry_run() {
+fn remove_host_flow(inbound: &Tuple) {
+    if !is_dry_run() {
         // The only failure is that the entry is gone already.
         let _ = HOST_FLOWS.remove(inbound);
     }
 }
 
-/// Finds the host flow of a packet that the stack sends. Leaves the packet's tuple on the wire in
-/// [`Work::to`].
+/// Looks up the host flow of a packet that the host sends. Stores the packet's on-wire tuple in
+/// [`Scratch::translated`].
 #[inline(always)]
-fn lookup_outbound(outbound: &Tuple, now: u32, work: &mut Work) -> Option<Found> {
-    work.to = *outbound;
+fn lookup_outbound(outbound: &Tuple, now: u32, scratch: &mut Scratch) -> Option<HostFlowEntry> {
+    scratch.translated = *outbound;
     // SAFETY: the value is one aligned integer.
     if let Some(&wire_port) = unsafe { HOST_PORTS.get(outbound) } {
-        work.to.src_port = Port::from_word(wire_port);
+        scratch.translated.src_port = Port::from_network_order(wire_port);
     }
-    work.reply_key = work.to.reversed();
-    lookup(&work.reply_key, now).filter(|found| found.flow.stack_port() == outbound.src_port)
+    scratch.reply_tuple = scratch.translated.reversed();
+    lookup_host_flow(&scratch.reply_tuple, now)
+        .filter(|found| found.flow.stack_port() == outbound.src_port)
 }
 
-/// Tracks a TCP, UDP or SCTP packet that the stack sends.
+/// Tracks a TCP, UDP or SCTP packet that the host sends, and returns whether its source port needs
+/// translation.
 #[inline(always)]
-pub fn track_outbound(headers: &Headers, now: u32, work: &mut Work) -> Outbound {
+pub fn track_outbound(headers: &Headers, now: u32, scratch: &mut Scratch) -> OutboundAction {
     let tuple = &headers.tuple;
-    // SAFETY: the value is one word.
+    // SAFETY: the value is one word, so it cannot be torn.
     let Some(&usage) = (unsafe { ADDRESSES.get(&tuple.src) }) else {
-        return Outbound::Unchanged;
+        return OutboundAction::Unchanged;
     };
-    if usage == AddressUse::LOCAL_BACKEND {
-        return Outbound::Unchanged;
+    if usage == AddressRoles::LOCAL_BACKEND {
+        return OutboundAction::Unchanged;
     }
-    work.arrival.now = now;
-    let (flags, tcp) = (headers.tcp_flags, headers.is_tcp());
-    match lookup_outbound(tuple, now, work) {
-        // A SYN claims its port anew: a `nat` flow may have taken it in the meantime.
-        Some(_) if headers.opens() => remove(&work.reply_key),
+    scratch.classification.now = now;
+    let (flags, is_tcp) = (headers.tcp_flags, headers.is_tcp());
+    match lookup_outbound(tuple, now, scratch) {
+        // A SYN must reserve its port again, because a `nat` flow may have taken it in the
+        // meantime.
+        Some(_) if headers.is_initial_syn() => remove_host_flow(&scratch.reply_tuple),
         Some(found) => {
-            found.update(found.flow.after_outbound(flags, tcp, now));
-            return match work.to.src_port == tuple.src_port {
-                true => Outbound::Unchanged,
-                false => Outbound::Translated,
+            found.try_replace(found.flow.after_outbound(flags, is_tcp, now));
+            return match scratch.translated.src_port == tuple.src_port {
+                true => OutboundAction::Unchanged,
+                false => OutboundAction::Translated,
             };
         }
-        None if tcp && flags & tcp_flag::SYN == 0 => return Outbound::Unchanged,
-        None => work.to.src_port = tuple.src_port,
+        None if is_tcp && flags & tcp_flag::SYN == 0 => return OutboundAction::Unchanged,
+        None => scratch.translated.src_port = tuple.src_port,
     }
-    if !headers.opens() {
+    if !headers.is_initial_syn() {
         let source = Frontend::new(tuple.src, tuple.src_port, tuple.protocol);
         // SAFETY: the value is not read.
         if unsafe { FRONTENDS.get(source) }.is_some() {
-            track_accepted(headers, now, work);
-            return Outbound::Unchanged;
+            track_accepted_connection(headers, now, scratch);
+            return OutboundAction::Unchanged;
         }
-        // A server's connection on another port cannot be mistaken for a flow of Naru's.
-        if tcp {
-            return Outbound::Unchanged;
+        // A connection accepted on a port that is not a frontend cannot be mistaken for one of
+        // Naru's flows.
+        if is_tcp {
+            return OutboundAction::Unchanged;
         }
     }
     let (first, last) = (*DEFAULT_SNAT_PORTS.start(), *DEFAULT_SNAT_PORTS.end());
-    work.ports.start_search(tuple, first, last - first + 1);
-    work.ports.preferred = work.to.src_port.get().into();
-    work.ports.here = 0;
-    Outbound::NeedsPort
+    scratch
+        .port_search
+        .start_search(tuple, first, last - first + 1);
+    scratch.port_search.preferred_port = scratch.translated.src_port.get().into();
+    scratch.port_search.backend_is_local = 0;
+    OutboundAction::NeedsPort
 }
 
-/// Tracks a packet that the stack sends from a frontend without opening a TCP connection. Mostly it
-/// is kube-proxy's reply to a client, so its port must stay.
+/// Tracks a packet other than an initial SYN that the host sends from a frontend's address and
+/// port. This is usually kube-proxy's reply to a client, so the port must not be translated.
 #[inline(always)]
-fn track_accepted(headers: &Headers, now: u32, work: &mut Work) {
-    work.reply_key = headers.tuple.reversed();
-    if let Some((found, _)) = entry::find(&work.reply_key) {
-        let flow = Flow::read(found.cell);
+fn track_accepted_connection(headers: &Headers, now: u32, scratch: &mut Scratch) {
+    scratch.reply_tuple = headers.tuple.reversed();
+    if let Some((found, _)) = entry::find_flow_entry(&scratch.reply_tuple) {
+        let flow = Flow::from_entry(found.entry);
         if !flow.is_expired(now) && !flow.state.is_closing() {
             return;
         }
     }
-    insert(headers, now, work);
+    insert_host_flow(headers, now, scratch);
 }
 
 #[inline(always)]
-fn insert(headers: &Headers, now: u32, work: &Work) {
-    let state = FlowState::NEW.after_client(headers.tcp_flags);
+fn insert_host_flow(headers: &Headers, now: u32, scratch: &Scratch) {
+    let state = FlowState::NEW.after_client_packet(headers.tcp_flags);
     let flow = HostFlow::new(headers.tuple.src_port, state, headers.is_tcp(), now);
-    // An LRU map always makes room.
-    let _ = HOST_FLOWS.insert(&work.reply_key, &flow, 0);
+    // The insert does not fail for lack of space, because an LRU map evicts an old entry.
+    let _ = HOST_FLOWS.insert(&scratch.reply_tuple, &flow, 0);
 }
 
-/// Records a new connection under the free port in [`Work::to`]. Returns whether that differs from
-/// the port that the stack chose.
+/// Inserts a new host flow with the source port allocated in [`Scratch::translated`]. Returns
+/// whether that port differs from the one that the host chose.
 #[inline(always)]
-pub fn record_outbound(headers: &Headers, work: &Work) -> Result<bool, Verdict> {
-    entry::forget_held(work);
-    let wire_port = work.to.src_port;
+pub fn insert_outbound_flow(headers: &Headers, scratch: &Scratch) -> Result<bool, Verdict> {
+    entry::evict_conflicting_flow(scratch);
+    let wire_port = scratch.translated.src_port;
     let translated = wire_port != headers.tuple.src_port;
     if translated {
-        let inserted = HOST_PORTS.insert(&headers.tuple, &wire_port.word(), 0);
+        let inserted = HOST_PORTS.insert(&headers.tuple, &wire_port.network_order(), 0);
         inserted.map_err(|_| Verdict::PortsExhausted)?;
     } else {
-        // Mostly no earlier connection has left a translation.
+        // Remove any translation left by an earlier connection. Usually there is none.
         let _ = HOST_PORTS.remove(&headers.tuple);
     }
-    insert(headers, work.arrival.now, work);
+    insert_host_flow(headers, scratch.classification.now, scratch);
     Ok(translated)
 }
 
-/// Frees the tuple `inbound` for a new flow, unless a host flow needs it. `yields` is a [`Yields`].
+/// Evicts the host flow that uses the tuple `inbound`, if `evict_policy` (an [`EvictPolicy`] as a
+/// number) allows it. Returns whether the tuple is now free.
 #[inline(always)]
-pub fn try_evict(inbound: &Tuple, now: u32, yields: u32) -> bool {
-    let Some(found) = lookup(inbound, now) else {
+pub fn try_evict_host_flow(inbound: &Tuple, now: u32, evict_policy: u32) -> bool {
+    let Some(found) = lookup_host_flow(inbound, now) else {
         return true;
     };
     let state = found.flow.state();
-    let assured = state.has(FlowState::REPLIED) && state.has(FlowState::CONFIRMED);
-    let evicts = state.is_closed() && yields >= Yields::Closed as u32
-        || !assured && yields >= Yields::Unassured as u32;
+    let assured = state.contains(FlowState::REPLIED) && state.contains(FlowState::CONFIRMED);
+    let evicts = state.is_closed() && evict_policy >= EvictPolicy::Closed as u32
+        || !assured && evict_policy >= EvictPolicy::Unassured as u32;
     if evicts {
-        remove(inbound);
+        remove_host_flow(inbound);
     }
     evicts
 }
 
-/// Tracks an inbound packet. Returns its plan if it belongs to a host flow and must not be processed
-/// further.
+/// Updates the host flow of an inbound packet. Returns the packet's plan or verdict if the host
+/// flow determines it, or `None` if normal processing continues.
 #[inline(always)]
 pub fn track_inbound(
     ctx: Context<'_>,
     headers: &Headers,
     to_frontend: bool,
-    work: &mut Work,
-) -> Option<Result<Plan, Verdict>> {
-    let (tuple, now) = (&headers.tuple, work.arrival.now);
-    let found = lookup(tuple, now)?;
-    if to_frontend && headers.opens() {
-        // The client reuses its port for a new connection, which is Naru's.
-        remove(tuple);
+    scratch: &mut Scratch,
+) -> Option<Result<PacketPlan, Verdict>> {
+    let (tuple, now) = (&headers.tuple, scratch.classification.now);
+    let found = lookup_host_flow(tuple, now)?;
+    if to_frontend && headers.is_initial_syn() {
+        // The client is reusing its port for a new connection, which Naru handles.
+        remove_host_flow(tuple);
         return None;
     }
     if ctx.hook == Hook::Xdp {
         return Some(Err(Verdict::NotOurs));
     }
-    // A UDP flow that conntrack sends to a dead pod must time out, although its client goes on.
+    // A UDP flow that conntrack sends to a dead pod must time out, even if its client keeps
+    // sending.
     if headers.is_tcp() || !to_frontend {
         let flags = headers.tcp_flags;
-        found.update(found.flow.after_inbound(flags, headers.is_tcp(), now));
+        found.try_replace(found.flow.after_inbound(flags, headers.is_tcp(), now));
     }
     if found.flow.stack_port() == tuple.dst_port {
         return to_frontend.then_some(Err(Verdict::NotOurs));
     }
-    work.to = *tuple;
-    work.to.dst_port = found.flow.stack_port();
-    Some(Ok(deliver_restored(ctx, work)))
+    scratch.translated = *tuple;
+    scratch.translated.dst_port = found.flow.stack_port();
+    Some(Ok(plan_delivery_to_original_port(ctx, scratch)))
 }
 
 /// Returns the plan for an inbound ICMP error if it quotes a packet of a host flow.
@@ -216,52 +225,62 @@ pub fn track_inbound(
 pub fn plan_inbound_error(
     ctx: Context<'_>,
     headers: &Headers,
-    work: &mut Work,
-) -> Option<Result<Plan, Verdict>> {
-    work.reply_key = headers.quoted.reversed();
-    let stack_port = lookup(&work.reply_key, work.arrival.now)?.flow.stack_port();
-    if ctx.hook == Hook::Xdp || stack_port == headers.quoted.src_port {
+    scratch: &mut Scratch,
+) -> Option<Result<PacketPlan, Verdict>> {
+    scratch.reply_tuple = headers.quoted_tuple.reversed();
+    let stack_port = lookup_host_flow(&scratch.reply_tuple, scratch.classification.now)?
+        .flow
+        .stack_port();
+    if ctx.hook == Hook::Xdp || stack_port == headers.quoted_tuple.src_port {
         return Some(Err(Verdict::NotOurs));
     }
-    work.to = headers.tuple;
-    work.quoted = headers.quoted;
-    work.quoted.src_port = stack_port;
-    Some(Ok(deliver_restored(ctx, work)))
+    scratch.translated = headers.tuple;
+    scratch.translated_quote = headers.quoted_tuple;
+    scratch.translated_quote.src_port = stack_port;
+    Some(Ok(plan_delivery_to_original_port(ctx, scratch)))
 }
 
-/// Returns the plan for an outbound ICMP error if it quotes a packet whose port was restored.
+/// Returns the plan for an outbound ICMP error if it quotes a packet of a host flow whose port is
+/// translated.
 #[inline(always)]
-pub fn plan_outbound_error(headers: &Headers, now: u32, work: &mut Work) -> Option<Plan> {
-    work.quoted = headers.quoted.reversed();
-    let stack_port = work.quoted.src_port;
+pub fn plan_outbound_error(
+    headers: &Headers,
+    now: u32,
+    scratch: &mut Scratch,
+) -> Option<PacketPlan> {
+    scratch.translated_quote = headers.quoted_tuple.reversed();
+    let stack_port = scratch.translated_quote.src_port;
     // SAFETY: the value is one aligned integer.
-    work.quoted.src_port = Port::from_word(*unsafe { HOST_PORTS.get(&work.quoted) }?);
-    work.quoted = work.quoted.reversed();
-    lookup(&work.quoted, now).filter(|found| found.flow.stack_port() == stack_port)?;
-    work.to = headers.tuple;
-    Some(Step::Deliver.with(Verdict::NotOurs))
+    scratch.translated_quote.src_port =
+        Port::from_network_order(*unsafe { HOST_PORTS.get(&scratch.translated_quote) }?);
+    scratch.translated_quote = scratch.translated_quote.reversed();
+    lookup_host_flow(&scratch.translated_quote, now)
+        .filter(|found| found.flow.stack_port() == stack_port)?;
+    scratch.translated = headers.tuple;
+    Some(Step::RewriteAndPass.with_verdict(Verdict::NotOurs))
 }
 
-/// Plans to deliver a packet with its original port. Only TC ingress does that: the restored tuple is
-/// that of a `nat` flow's replies, and XDP could not tag the packet.
+/// Returns a plan to deliver a host flow's packet with its original port. Only TC ingress does
+/// this: the restored tuple equals the reply tuple of a `nat` flow, so the packet must be flagged,
+/// which XDP cannot do.
 #[inline(always)]
-fn deliver_restored(ctx: Context<'_>, work: &mut Work) -> Plan {
-    ctx.set_tag(Tag::Restored);
-    work.count.what = Counted::Not as u32;
-    Step::Deliver.with(Verdict::NotOurs)
+fn plan_delivery_to_original_port(ctx: Context<'_>, scratch: &mut Scratch) -> PacketPlan {
+    ctx.set_flag(TcIndexFlag::HostPortRestored);
+    scratch.pending_stats.direction = StatsDirection::Uncounted as u32;
+    Step::RewriteAndPass.with_verdict(Verdict::NotOurs)
 }
 
-/// Returns whether a packet to a virtual IP may belong to a connection that netfilter carried before
-/// Naru served the address.
+/// Returns whether a packet to a VIP may belong to a connection that netfilter handled before Naru
+/// began to serve the address.
 #[inline(always)]
-pub fn is_adopted(inbound: &Tuple) -> bool {
+pub fn may_be_adopted_from_conntrack(inbound: &Tuple) -> bool {
     if ADOPTIONS.get(0).is_none_or(|count| *count == 0) {
         return false;
     }
-    // The key is in scratch memory, because the fast path has no room on the stack.
-    let Ok(work) = Work::of(Hook::Xdp) else {
+    // The key is built in scratch memory because the fast path has no stack space left.
+    let Ok(scratch) = Scratch::for_hook(Hook::Xdp) else {
         return true;
     };
-    work.reply_key = *inbound;
-    HOST_FLOWS.get_ptr(&work.reply_key).is_some()
+    scratch.reply_tuple = *inbound;
+    HOST_FLOWS.get_ptr(&scratch.reply_tuple).is_some()
 }

@@ -1,79 +1,88 @@
-//! Connections to local backends that came by no frontend: what leaves to them stays as it is.
+//! Tracking of connections made directly to a local backend's pod IP. Their replies must not get
+//! reverse NAT.
 
-use lb_common::{Direct, Frontend, Primary, Tuple};
+use lb_common::{Frontend, PodIpConnection, StatelessRevNat, Tuple};
 
 use crate::{
     conntrack::reply_filter,
-    maps::{BACKENDS, DIRECT, PRIMARIES, dry_run},
-    packet::headers::{Fragment, Headers},
-    support::scratch::Work,
+    maps::{BACKENDS, POD_IP_FLOWS, STATELESS_REV_NAT, is_dry_run},
+    packet::headers::{FragmentKind, Headers},
+    support::scratch::Scratch,
 };
 
-/// What replies from this address and port are restored to without a record.
+/// Looks up the stateless reverse-NAT entry of the local backend that is the source of `reply`.
 #[inline(always)]
-pub fn primary(from: &Tuple) -> Option<&'static Primary> {
-    let backend = Frontend::new(from.src, from.src_port, from.protocol);
-    // SAFETY: entries are replaced as a whole.
-    unsafe { PRIMARIES.get(backend) }
+pub fn lookup_stateless_rev_nat(reply: &Tuple) -> Option<&'static StatelessRevNat> {
+    let backend = Frontend::new(reply.src, reply.src_port, reply.protocol);
+    // SAFETY: entries are replaced atomically, never modified in place.
+    unsafe { STATELESS_REV_NAT.get(backend) }
 }
 
-/// Whether replies that have no record are restored to `primary`: not before connections that
-/// came by no frontend are known.
+/// Returns whether replies without a flow entry may be rewritten to the frontend in `rev_nat`. This
+/// is false until the backend has existed long enough for direct connections to its pod IP to be
+/// known.
 #[inline(always)]
-pub fn restores(primary: &Primary) -> bool {
-    let backend = BACKENDS.get(primary.backend.index());
-    let learned = backend.is_some_and(|it| it.is(primary.backend) && it.restored != 0);
-    learned && !primary.is_none()
+pub fn is_stateless_rev_nat_active(rev_nat: &StatelessRevNat) -> bool {
+    let backend = BACKENDS.get(rev_nat.backend.index());
+    let pod_ip_flows_known = backend
+        .is_some_and(|backend| backend.has_id(rev_nat.backend) && backend.stateless_rev_nat != 0);
+    pod_ip_flows_known && !rev_nat.has_no_frontend()
 }
 
-/// Notes a packet to a backend's own address, whose replies might be taken for a frontend's.
+/// Tracks a TCP packet addressed directly to a local backend's pod IP, so that the replies are not
+/// mistaken for those of a service connection.
 #[inline(always)]
-pub fn note(headers: &Headers, now: u32, work: &mut Work) {
-    if !headers.is_tcp() || headers.fragment == Fragment::Later {
+pub fn track_pod_ip_packet(headers: &Headers, now: u32, scratch: &mut Scratch) {
+    if !headers.is_tcp() || headers.fragment == FragmentKind::Later {
         return;
     }
-    work.reply_key = headers.tuple.reversed();
-    if primary(&work.reply_key).is_some() {
-        record(&work.reply_key, headers.tcp_flags, now);
+    scratch.reply_tuple = headers.tuple.reversed();
+    if lookup_stateless_rev_nat(&scratch.reply_tuple).is_some() {
+        update_pod_ip_flow(&scratch.reply_tuple, headers.tcp_flags, now);
     }
 }
 
-/// Notes a connection, by its backend's packets, after one with `tcp_flags` from its client.
+/// Creates or updates the entry of a direct pod-IP connection after a client packet with
+/// `tcp_flags`. The entry is keyed by the `reply` tuple.
 #[inline(always)]
-pub fn record(reply: &Tuple, tcp_flags: u8, now: u32) {
-    // SAFETY: its fields are words and bytes that are stored as a whole, and no decision needs two
-    // of them to be of the same moment.
-    let before = unsafe { DIRECT.get(reply) }.copied().unwrap_or_default();
-    let after = before.after_client(tcp_flags, now);
-    if dry_run() || after.is_same(before) {
+pub fn update_pod_ip_flow(reply: &Tuple, tcp_flags: u8, now: u32) {
+    // SAFETY: each field is stored atomically, and no decision needs two fields to be consistent.
+    let before = unsafe { POD_IP_FLOWS.get(reply) }
+        .copied()
+        .unwrap_or_default();
+    let after = before.after_client_packet(tcp_flags, now);
+    if is_dry_run() || after.has_same_state_and_expiry(before) {
         return;
     }
-    reply_filter::note(reply);
-    // It evicts the one that was silent for longest; without any room, replies are restored.
-    let _ = DIRECT.insert(reply, &after, 0);
+    reply_filter::mark_tuple(reply);
+    // The LRU map evicts the entry that has been idle longest. If the insert fails, the replies get
+    // reverse NAT.
+    let _ = POD_IP_FLOWS.insert(reply, &after, 0);
 }
 
-/// Whether a backend's packet is of such a connection.
+/// Returns whether a backend's reply belongs to a tracked direct connection to its pod IP.
 #[inline(always)]
-pub fn is_known(reply: &Tuple) -> bool {
-    // SAFETY: nothing of it is read.
-    unsafe { DIRECT.get(reply) }.is_some()
+pub fn has_pod_ip_flow(reply: &Tuple) -> bool {
+    // SAFETY: the value is not read.
+    unsafe { POD_IP_FLOWS.get(reply) }.is_some()
 }
 
-/// Whether it is, of one that may go on in tick `now`.
+/// Returns whether a backend's reply belongs to a direct pod-IP connection that is neither reset
+/// nor expired at tick `now`.
 #[inline(always)]
-pub fn is_open(reply: &Tuple, now: u32) -> bool {
-    // SAFETY: a word and a byte, each stored as a whole.
-    let known = || unsafe { DIRECT.get(reply) };
-    let goes_on = |it: &Direct| !it.is_expired(now) && !it.state.is_reset();
-    reply_filter::may_be(reply) && known().is_some_and(goes_on)
+pub fn has_live_pod_ip_flow(reply: &Tuple, now: u32) -> bool {
+    // SAFETY: only a word and a byte are read, each of which is stored atomically.
+    let lookup = || unsafe { POD_IP_FLOWS.get(reply) };
+    let is_live = |flow: &PodIpConnection| !flow.is_expired(now) && !flow.state.is_reset();
+    reply_filter::may_have_entry(reply) && lookup().is_some_and(is_live)
 }
 
-/// Forgets what the client had by the same ports before it came by a frontend.
+/// Removes the direct pod-IP connection with this reply tuple, because the client now uses the same
+/// ports through a frontend.
 #[inline(always)]
-pub fn forget(reply: &Tuple) {
-    if !dry_run() {
-        // Mostly there is nothing.
-        let _ = DIRECT.remove(reply);
+pub fn remove_pod_ip_flow(reply: &Tuple) {
+    if !is_dry_run() {
+        // Usually there is no such entry.
+        let _ = POD_IP_FLOWS.remove(reply);
     }
 }

@@ -1,34 +1,36 @@
-//! Which replies may have a record, or be of connections that came by no frontend: of all others
-//! one byte says that nothing needs to be looked up.
+//! The reply filter. One byte per tuple hash says whether a reply may have a flow entry or belong
+//! to a direct pod-IP connection. All other replies skip those lookups.
 
 use lb_common::{Tuple, hash, reply_filter};
 
-use crate::maps::{EXCEPTIONS, ROUND, SEED, dry_run};
+use crate::maps::{REPLY_FILTER, REPLY_FILTER_EPOCH, SEED, is_dry_run};
 
-/// Says that there may be something about a backend's packet: before there is.
+/// Marks a reply tuple in the filter. Must be called before an entry for the tuple is created.
 #[inline(always)]
-pub fn note(reply: &Tuple) {
-    if dry_run() {
+pub fn mark_tuple(reply: &Tuple) {
+    if is_dry_run() {
         return;
     }
-    let round = ROUND.get(0).copied().unwrap_or_default() as u8;
-    if let Some(byte) = byte(reply) {
-        // SAFETY: one byte of a map value. Other CPUs write the same.
-        unsafe { byte.write_volatile(reply_filter::noted(round)) };
+    let epoch = REPLY_FILTER_EPOCH.get(0).copied().unwrap_or_default() as u8;
+    if let Some(byte) = filter_byte_ptr(reply) {
+        // SAFETY: the pointer is to one byte of a map value. Concurrent writers store the same
+        // value.
+        unsafe { byte.write_volatile(reply_filter::epoch_stamp(epoch)) };
     }
 }
 
-/// Whether there may be something about a backend's packet.
+/// Returns whether a reply tuple may have a flow entry or a pod-IP entry. False positives are
+/// possible.
 #[inline(always)]
-pub fn may_be(reply: &Tuple) -> bool {
-    // SAFETY: as above.
-    byte(reply).is_none_or(|byte| unsafe { byte.read_volatile() } != 0)
+pub fn may_have_entry(reply: &Tuple) -> bool {
+    // SAFETY: the pointer is to one byte of a map value.
+    filter_byte_ptr(reply).is_none_or(|byte| unsafe { byte.read_volatile() } != 0)
 }
 
 #[inline(always)]
-fn byte(reply: &Tuple) -> Option<*mut u8> {
-    let place = reply_filter::place(hash::tuple_hash(reply, SEED.load()));
-    let bytes = EXCEPTIONS.get_ptr_mut(0)?;
-    // SAFETY: within the value.
-    Some(unsafe { bytes.cast::<u8>().add(place) })
+fn filter_byte_ptr(reply: &Tuple) -> Option<*mut u8> {
+    let index = reply_filter::byte_index(hash::tuple_hash(reply, SEED.load()));
+    let bytes = REPLY_FILTER.get_ptr_mut(0)?;
+    // SAFETY: the index is within the map value.
+    Some(unsafe { bytes.cast::<u8>().add(index) })
 }

@@ -1,67 +1,74 @@
-//! Source port allocation, for `nat` flows and for host flows that collide with one.
+//! Source port allocation for `nat` flows, and for host flows that collide with a `nat` flow.
 //!
-//! The search state is in [`Work::ports`]. Each attempt is a stage of its own, so that the verifier
-//! walks it once.
+//! The search state is in [`Scratch::port_search`]. Each attempt is a call to a global BPF
+//! function, so that the verifier checks its code only once.
 
 use lb_common::{BackendId, Port, Protocol};
 
 use crate::{
     conntrack::{
-        entry::{self, Yields},
+        entry::{self, EvictPolicy},
         host_flow, pod_ip, table,
     },
-    maps::{PORT_CURSORS, dry_run},
+    maps::{PORT_CURSORS, is_dry_run},
     packet::headers::Headers,
     support::{
         atomic::fetch_add,
-        scratch::{Ports, Work},
+        scratch::{PortSearch, Scratch},
     },
 };
 
-/// Ports tried before a flow is refused. With 50,000 of the default 64,512 ports in use, fewer than
-/// one flow in a billion is.
-pub const ATTEMPTS: u32 = 96;
-/// Attempts that accept only an unused port. Later ones evict closed flows, although the backend's
-/// socket may be in TIME_WAIT, and flows that are not assured and have been idle.
-const UNUSED_ONLY: u32 = 18;
-/// Attempts that spare active flows which are not assured yet. In a SYN flood all are of that kind.
-const SPARE_ACTIVE: u32 = 23;
+/// Number of source ports tried before a flow is refused. With 50,000 of the default 64,512 ports
+/// in use, fewer than one flow in a billion is refused.
+pub const MAX_PORT_ATTEMPTS: u32 = 96;
+/// Number of initial attempts that accept only an unused port. Later attempts also evict closed
+/// flows, although the backend's socket may be in TIME_WAIT, and idle flows that are not assured.
+const ATTEMPTS_BEFORE_EVICTING: u32 = 18;
+/// Number of attempts after which even active flows are evicted if they are not assured. In a SYN
+/// flood, all flows are of that kind.
+const ATTEMPTS_BEFORE_EVICTING_ACTIVE: u32 = 23;
 
-/// Prefers the backend's least recently allocated port, whose TIME_WAIT is the first to end.
+/// Makes the search start at the backend's least recently allocated port, whose TIME_WAIT ends
+/// first.
 #[inline(always)]
-pub fn prefer_oldest_port(backend: BackendId, ports: &mut Ports) {
+pub fn prefer_oldest_port(backend: BackendId, search: &mut PortSearch) {
     let Some(cursor) = PORT_CURSORS.get_ptr_mut(backend.index()) else {
         return;
     };
-    // A random start, so that a rebooted node does not repeat the ports of its last connections.
-    let turn = fetch_add(cursor, (!dry_run()).into()).wrapping_add(table::secret() >> 32);
-    let offset = turn.checked_rem(ports.count.into()).unwrap_or_default();
-    ports.preferred = ports.first + offset as u32;
+    // Start at a random offset, so that a rebooted node does not reuse the ports of its last
+    // connections.
+    let sequence =
+        fetch_add(cursor, (!is_dry_run()).into()).wrapping_add(table::hash_secret() >> 32);
+    let offset = sequence
+        .checked_rem(search.port_count.into())
+        .unwrap_or_default();
+    search.preferred_port = search.first_port + offset as u32;
 }
 
-/// Tries one source port for the packet [`Work::to`], and leaves it there. Returns whether it is free.
+/// Writes the next candidate source port into [`Scratch::translated`], and returns whether that
+/// port is free.
 #[inline(always)]
-pub fn try_port(headers: &Headers, attempt: u32, work: &mut Work) -> bool {
-    let now = work.arrival.now;
+pub fn try_port(headers: &Headers, attempt: u32, scratch: &mut Scratch) -> bool {
+    let now = scratch.classification.now;
     // SCTP's checksum covers the ports, so the source port cannot change.
-    let sctp = headers.tuple.protocol == Protocol::Sctp as u8;
-    work.to.src_port = if sctp {
+    let is_sctp = headers.tuple.protocol == Protocol::Sctp as u8;
+    scratch.translated.src_port = if is_sctp {
         headers.tuple.src_port
-    } else if attempt == 0 || attempt == UNUSED_ONLY {
-        Port::new(work.ports.preferred as u16)
+    } else if attempt == 0 || attempt == ATTEMPTS_BEFORE_EVICTING {
+        Port::new(scratch.port_search.preferred_port as u16)
     } else {
-        work.ports.next_port()
+        scratch.port_search.next_port()
     };
-    let yields = if attempt < UNUSED_ONLY || sctp {
-        Yields::Nothing
-    } else if attempt < SPARE_ACTIVE {
-        Yields::Quiet
+    let evict_policy = if attempt < ATTEMPTS_BEFORE_EVICTING || is_sctp {
+        EvictPolicy::ExpiredOrReset
+    } else if attempt < ATTEMPTS_BEFORE_EVICTING_ACTIVE {
+        EvictPolicy::IdleUnassured
     } else {
-        Yields::Unassured
+        EvictPolicy::Unassured
     } as u32;
-    entry::is_free(headers, now, yields, work)
-        && match work.ports.here {
-            0 => host_flow::try_evict(&work.reply_key, now, yields),
-            _ => !pod_ip::is_open(&work.reply_key, now),
+    entry::is_reply_tuple_available(headers, now, evict_policy, scratch)
+        && match scratch.port_search.backend_is_local {
+            0 => host_flow::try_evict_host_flow(&scratch.reply_tuple, now, evict_policy),
+            _ => !pod_ip::has_live_pod_ip_flow(&scratch.reply_tuple, now),
         }
 }

@@ -1,340 +1,392 @@
-//! The cells of the tables of flows, see [`lb_common::cell`]: how they are found, taken, changed
-//! and given up, on several CPUs at a time.
+//! Lock-free lookup, insertion, update and removal in the two-choice hash tables `FLOWS` and
+//! `REPLIES`, which all CPUs share.
 //!
-//! Whoever finds a cell reads its second word between two looks at its first one, so that both
-//! are of one tuple. Whoever takes one puts [`Cell::BUSY`] there by compare-and-swap, which only
-//! one can, fills in all else, and puts the tuple's mark there last.
+//! An entry has two words, and the first holds the fingerprint of its tuple. A reader reads the
+//! second word between two reads of the first, so that both belong to the same tuple. A writer
+//! locks an entry by setting the first word to [`RawEntry::BUSY`] with compare-and-swap, fills in
+//! the rest, and writes the fingerprint last.
 //!
-//! There are no branches where a number will do: the verifier walks each side of each.
+//! The code uses arithmetic instead of branches where it can, because the verifier explores both
+//! sides of every branch.
 
 use lb_common::{
-    Cell, Reply, Tuple,
-    flow::{LONGEST_BITS, ticks_left},
-    flow_table::{Key, Layout, WAYS, reply_buckets},
+    RawEntry, ReplyData, Tuple,
+    flow::{MAX_TIMEOUT_BITS, ticks_left},
+    flow_table::{BucketLayout, HashedTuple, WAYS, reply_bucket_count},
 };
 
 use crate::{
-    maps::{BUCKETS, Cells, SECRET, WEAK_ORDER},
-    packet::view::opaque,
-    support::atomic::{exchange, fetch_add},
+    maps::{BUCKETS, BucketTable, HASH_SECRET, WEAK_ORDER},
+    packet::view::hide_from_optimiser,
+    support::atomic::{compare_and_swap, fetch_add},
 };
 
-/// What a cell that nobody may take is worth.
-const KEPT: u64 = 1 << 40;
-/// What that of a flow is, and as much more as it has ticks left.
-const OCCUPIED: u64 = 16;
-/// Bits of the number of a cell in two buckets.
-const PLACES: u32 = 4;
+/// The eviction cost of an entry that must not be evicted.
+const COST_NOT_EVICTABLE: u64 = 1 << 40;
+/// The base eviction cost of an entry that holds a flow. The flow's remaining lifetime in ticks is
+/// added to it.
+const COST_OCCUPIED: u64 = 16;
+/// Number of bits needed to identify one entry among the two candidate buckets.
+const CANDIDATE_BITS: u32 = 4;
 
-/// A cell, and what it said when it was read.
+/// The index of a hash table entry, and a snapshot of its contents.
 #[derive(Clone, Copy)]
-pub struct Found {
-    /// Its bucket times [`WAYS`], and which one it is of that.
-    pub place: u32,
-    /// What it said.
-    pub cell: Cell,
+pub struct EntrySnapshot {
+    /// The entry's index in the table: bucket number × entries per bucket + position in the bucket.
+    pub index: u32,
+    /// The entry's two words at the time they were read.
+    pub entry: RawEntry,
 }
 
-/// Where a client's packet may stand in `FLOWS`.
+/// Computes the `FLOWS` key (candidate buckets and fingerprint) for the tuple of a client's packet.
 #[inline(always)]
-pub fn key(client: &Tuple) -> Key {
-    Key::new(client, secret(), BUCKETS.load())
+pub fn flow_key(client: &Tuple) -> HashedTuple {
+    HashedTuple::new(client, hash_secret(), BUCKETS.load())
 }
 
-/// Where a backend's packet may stand in `REPLIES`.
+/// Computes the `REPLIES` key (candidate buckets and fingerprint) for the tuple of a backend's
+/// reply.
 #[inline(always)]
-pub fn reply_key(reply: &Tuple) -> Key {
-    Key::new(reply, secret(), reply_buckets(BUCKETS.load()))
+pub fn reply_key(reply: &Tuple) -> HashedTuple {
+    HashedTuple::new(reply, hash_secret(), reply_bucket_count(BUCKETS.load()))
 }
 
-/// Returns the random number that the agent drew for these maps.
+/// Returns the random hash key that the agent generated when it created the maps.
 #[inline(always)]
-pub fn secret() -> u64 {
-    SECRET.get(0).copied().unwrap_or_default()
+pub fn hash_secret() -> u64 {
+    HASH_SECRET.get(0).copied().unwrap_or_default()
 }
 
-/// The cell with the mark of a key. That it is the tuple's is nearly certain; where it matters,
-/// the tuple itself stands in [`lb_common::Ends`].
+/// Finds the entry whose fingerprint matches `key`. A false match is very unlikely; callers that
+/// must rule it out compare the full tuple in `FLOW_TUPLES`.
 #[inline(always)]
-pub fn find<B: Layout>(table: &'static Cells<B>, key: &Key) -> Option<Found> {
-    // Both are on their way then, should it stand in the second one.
-    touch(table, key.second);
-    let mut bucket = key.first;
-    let mut ways = marked(table, bucket, key.mark);
-    if ways == 0 {
-        bucket = key.second;
-        ways = marked(table, bucket, key.mark);
-        if ways == 0 {
+pub fn find_entry<B: BucketLayout>(
+    table: &'static BucketTable<B>,
+    key: &HashedTuple,
+) -> Option<EntrySnapshot> {
+    // Load both buckets in parallel, in case the entry is in the second.
+    prefetch_bucket(table, key.second_bucket);
+    let mut bucket = key.first_bucket;
+    let mut matches = match_fingerprint(table, bucket, key.fingerprint);
+    if matches == 0 {
+        bucket = key.second_bucket;
+        matches = match_fingerprint(table, bucket, key.fingerprint);
+        if matches == 0 {
             return None;
         }
     }
-    let place = bucket.wrapping_mul(WAYS) | first(ways);
-    let cell = read(table, place)?;
-    (cell.0[0] & Cell::MARK == key.mark).then_some(Found { place, cell })
+    let index = bucket.wrapping_mul(WAYS) | lowest_set_bit(matches);
+    let entry = read_entry(table, index)?;
+    (entry.0[0] & RawEntry::FINGERPRINT_MASK == key.fingerprint)
+        .then_some(EntrySnapshot { index, entry })
 }
 
-/// What a cell says now.
+/// Reads the current contents of the entry at `index`.
 #[inline(always)]
-pub fn read<B: Layout>(table: &'static Cells<B>, place: u32) -> Option<Cell> {
-    let [first, second] = words(table, place)?;
-    let second = in_order(second);
-    // SAFETY: an aligned word of a map value. It is read last, see above.
-    Some(Cell([unsafe { first.read_volatile() }, second]))
+pub fn read_entry<B: BucketLayout>(table: &'static BucketTable<B>, index: u32) -> Option<RawEntry> {
+    let [first, second] = entry_word_ptrs(table, index)?;
+    let second = read_with_barrier(second);
+    // SAFETY: an aligned word in a map value. The first word is read last; see the module
+    // documentation.
+    Some(RawEntry([unsafe { first.read_volatile() }, second]))
 }
 
-/// Reads a word after all accesses before it, and before all that follow. BPF's only barrier is an
-/// atomic operation. The verifier removes the branch.
+/// Reads a word with a full memory barrier on weakly ordered CPUs. An atomic operation is the only
+/// barrier that BPF has. The verifier removes the unused branch at load time.
 #[inline(always)]
-fn in_order(word: *mut u64) -> u64 {
+fn read_with_barrier(word: *mut u64) -> u64 {
     if WEAK_ORDER.load() != 0 {
-        return fetch_add(word, opaque(0));
+        return fetch_add(word, hide_from_optimiser(0));
     }
-    // SAFETY: an aligned word of a map value.
+    // SAFETY: an aligned word in a map value.
     unsafe { word.read_volatile() }
 }
 
-/// Whether a cell is still of the tuple that it was found for, and so what has been read beside it
-/// since.
+/// Returns whether an entry still has the fingerprint that it had in the snapshot. If so, any
+/// associated data read since then belongs to the same tuple.
 #[inline(always)]
-pub fn is_still<B: Layout>(table: &'static Cells<B>, found: Found) -> bool {
-    let now = read(table, found.place).map_or(Cell::FREE, |cell| cell.0[0]);
-    (now ^ found.cell.0[0]) & Cell::MARK == 0
+pub fn has_same_fingerprint<B: BucketLayout>(
+    table: &'static BucketTable<B>,
+    found: EntrySnapshot,
+) -> bool {
+    let first_word = read_entry(table, found.index).map_or(RawEntry::FREE, |entry| entry.0[0]);
+    (first_word ^ found.entry.0[0]) & RawEntry::FINGERPRINT_MASK == 0
 }
 
-/// Takes a cell for a key that has none: a free one, or that of the flow which ends soonest.
-/// It is [`Cell::BUSY`] then, and what it said before is what is given.
+/// Locks an entry for a new key: a free entry, or else the one with the lowest eviction cost. The
+/// entry is left as [`RawEntry::BUSY`], and its previous contents are returned.
 ///
-/// Of two buckets with room it takes the one with more of it: with any preference for the first one
-/// both would be full sooner. Of flows that end in the same tick it takes any one, since the newest
-/// may be a client's that is answered next.
+/// If both buckets have free entries, the emptier bucket is used, because preferring the first
+/// would fill both sooner. Among flows that expire in the same tick the victim is arbitrary,
+/// because the newest may be a real client whose reply is about to arrive.
 #[inline(always)]
-pub fn take<B: Layout>(
-    table: &'static Cells<B>,
-    key: &Key,
-    worth: impl Fn(u64, *const u64) -> u64 + Copy,
-) -> Option<Found> {
-    let turn = turn(key);
-    let first = cheapest(table, key.first, worth, turn)?;
-    let second = cheapest(table, key.second, worth, turn)? | u64::from(WAYS);
-    let least = lesser(first, second);
-    let (wanted, which) = (least >> PLACES, least as u32 & (2 * WAYS - 1));
-    if wanted >= KEPT {
+pub fn allocate_entry<B: BucketLayout>(
+    table: &'static BucketTable<B>,
+    key: &HashedTuple,
+    eviction_cost: impl Fn(u64, *const u64) -> u64 + Copy,
+) -> Option<EntrySnapshot> {
+    let start_way = first_way_to_try(key);
+    let first = find_cheapest_entry(table, key.first_bucket, eviction_cost, start_way)?;
+    let second =
+        find_cheapest_entry(table, key.second_bucket, eviction_cost, start_way)? | u64::from(WAYS);
+    let cheapest = branchless_min(first, second);
+    let (cost, candidate) = (cheapest >> CANDIDATE_BITS, cheapest as u32 & (2 * WAYS - 1));
+    if cost >= COST_NOT_EVICTABLE {
         return None;
     }
-    let elsewhere = 0_u32.wrapping_sub(opaque(u64::from(which / WAYS)) as u32);
-    let bucket = key.first ^ (key.first ^ key.second) & elsewhere;
-    let place = bucket.wrapping_mul(WAYS) + which.wrapping_add(turn) % WAYS;
-    let found = Found {
-        place,
-        cell: read(table, place)?,
+    let second_bucket_mask =
+        0_u32.wrapping_sub(hide_from_optimiser(u64::from(candidate / WAYS)) as u32);
+    let bucket = key.first_bucket ^ (key.first_bucket ^ key.second_bucket) & second_bucket_mask;
+    let index = bucket.wrapping_mul(WAYS) + candidate.wrapping_add(start_way) % WAYS;
+    let found = EntrySnapshot {
+        index,
+        entry: read_entry(table, index)?,
     };
-    // Another CPU may have been first.
-    let now = worth(found.cell.0[0], &raw const found.cell.0[1]);
-    let same = now == wanted || now == 0 && wanted < OCCUPIED;
-    (same && claim(table, found)).then_some(found)
+    // Another CPU may have changed the entry in the meantime.
+    let current_cost = eviction_cost(found.entry.0[0], &raw const found.entry.0[1]);
+    let is_unchanged = current_cost == cost || current_cost == 0 && cost < COST_OCCUPIED;
+    (is_unchanged && try_lock_entry(table, found)).then_some(found)
 }
 
-/// Of equal cells of a bucket, a key takes the first one from here on.
+/// Returns the position in a bucket at which the search for `key` starts. It breaks ties between
+/// entries of equal cost.
 #[inline(always)]
-const fn turn(key: &Key) -> u32 {
-    (key.mark >> Cell::MARK_FROM) as u32
+const fn first_way_to_try(key: &HashedTuple) -> u32 {
+    (key.fingerprint >> RawEntry::FINGERPRINT_SHIFT) as u32
 }
 
-/// The cell that [`take`] gives to a key in a bucket, if it is free there.
+/// Returns the index of the entry that [`allocate_entry`] picks for `key` in `bucket` if that entry
+/// is free.
 #[inline(always)]
-pub const fn preferred(key: &Key, bucket: u32) -> u32 {
-    bucket.wrapping_mul(WAYS) + turn(key) % WAYS
+pub const fn preferred_index(key: &HashedTuple, bucket: u32) -> u32 {
+    bucket.wrapping_mul(WAYS) + first_way_to_try(key) % WAYS
 }
 
-/// Takes the very cell that was found, to put another in its place.
+/// Locks an entry so that it can be overwritten. Returns false if its first word has changed since
+/// the snapshot.
 #[inline(always)]
-pub fn claim<B: Layout>(table: &'static Cells<B>, found: Found) -> bool {
-    words(table, found.place).is_some_and(|[first, _]| exchange(first, found.cell.0[0], Cell::BUSY))
+pub fn try_lock_entry<B: BucketLayout>(
+    table: &'static BucketTable<B>,
+    found: EntrySnapshot,
+) -> bool {
+    entry_word_ptrs(table, found.index)
+        .is_some_and(|[first, _]| compare_and_swap(first, found.entry.0[0], RawEntry::BUSY))
 }
 
-/// What a cell is worth where free ones are wanted alone.
+/// Computes an eviction cost that allows only free entries to be allocated.
 #[inline(always)]
-pub fn only_free(first: u64, _second: *const u64) -> u64 {
-    (opaque(first >> 63) | opaque(first >> Cell::MARK_FROM & 1)) * KEPT
+pub fn cost_without_eviction(first_word: u64, _second_word: *const u64) -> u64 {
+    (hide_from_optimiser(first_word >> 63)
+        | hide_from_optimiser(first_word >> RawEntry::FINGERPRINT_SHIFT & 1))
+        * COST_NOT_EVICTABLE
 }
 
-/// The same where flows make room that end soonest, see [`lb_common::Flow`].
+/// Computes an eviction cost that grows with the flow's remaining lifetime, so that the flow
+/// closest to expiry is evicted first.
 #[inline(always)]
-pub fn by_ticks_left(first: u64, second: *const u64, now: u32) -> u64 {
-    let taken = 0_u64.wrapping_sub(opaque(first >> 63));
-    // SAFETY: a word of a map value.
-    let left = ticks_left((unsafe { second.read_volatile() } >> 40) as u32, now);
-    // 1 where any of the upper bits is set: they are seven.
-    let over = opaque((u64::from(left >> LONGEST_BITS) + 127) >> 7);
-    let over = 0_u32.wrapping_sub(over as u32);
-    let busy = !taken & opaque(first >> Cell::MARK_FROM & 1);
-    (taken & (OCCUPIED + u64::from(left & !over))) + busy * KEPT
+pub fn cost_by_remaining_lifetime(first_word: u64, second_word: *const u64, now: u32) -> u64 {
+    let occupied_mask = 0_u64.wrapping_sub(hide_from_optimiser(first_word >> 63));
+    // SAFETY: an aligned word in a map value.
+    let remaining_ticks = ticks_left((unsafe { second_word.read_volatile() } >> 40) as u32, now);
+    // 1 if any of the seven upper bits is set, which means that the flow has expired.
+    let expired = hide_from_optimiser((u64::from(remaining_ticks >> MAX_TIMEOUT_BITS) + 127) >> 7);
+    let expired_mask = 0_u32.wrapping_sub(expired as u32);
+    let busy = !occupied_mask & hide_from_optimiser(first_word >> RawEntry::FINGERPRINT_SHIFT & 1);
+    (occupied_mask & (COST_OCCUPIED + u64::from(remaining_ticks & !expired_mask)))
+        + busy * COST_NOT_EVICTABLE
 }
 
-/// Puts the words of a cell that was taken in place.
+/// Writes the contents of a locked entry, which unlocks it and makes it visible to other CPUs.
 #[inline(always)]
-pub fn publish<B: Layout>(table: &'static Cells<B>, place: u32, cell: Cell) {
-    if let Some([first, second]) = words(table, place) {
-        // SAFETY: two aligned words of a map value; nobody else changes a busy cell.
-        unsafe { second.write_volatile(cell.0[1]) };
-        // It orders all that was written before, and all that is read after.
-        exchange(first, Cell::BUSY, cell.0[0]);
+pub fn publish_entry<B: BucketLayout>(table: &'static BucketTable<B>, index: u32, entry: RawEntry) {
+    if let Some([first, second]) = entry_word_ptrs(table, index) {
+        // SAFETY: aligned words in a map value, and no other CPU changes a locked entry.
+        unsafe { second.write_volatile(entry.0[1]) };
+        // The atomic operation is also a full barrier between earlier writes and later reads.
+        compare_and_swap(first, RawEntry::BUSY, entry.0[0]);
     }
 }
 
-/// Gives a cell that was taken up.
+/// Marks a locked entry as free.
 #[inline(always)]
-pub fn release<B: Layout>(table: &'static Cells<B>, place: u32) {
-    if let Some([first, second]) = words(table, place) {
-        // Nothing that was written for it may arrive after the next owner's words.
-        in_order(second);
-        // SAFETY: as above.
-        unsafe { first.write_volatile(Cell::FREE) };
+pub fn free_locked_entry<B: BucketLayout>(table: &'static BucketTable<B>, index: u32) {
+    if let Some([first, second]) = entry_word_ptrs(table, index) {
+        // Barrier: writes to this entry must not become visible after those of its next owner.
+        read_with_barrier(second);
+        // SAFETY: an aligned word in a map value, and no other CPU changes a locked entry.
+        unsafe { first.write_volatile(RawEntry::FREE) };
     }
 }
 
-/// Takes and gives up a cell whose second word begins with `owner`, if it still does.
+/// Frees the entry at `index` if the low 32 bits of its second word still equal `owner`.
 #[inline(always)]
-pub fn withdraw<B: Layout>(table: &'static Cells<B>, place: u32, owner: u32) {
-    let Some([first, second]) = words(table, place) else {
+pub fn free_entry_if_owned_by<B: BucketLayout>(
+    table: &'static BucketTable<B>,
+    index: u32,
+    owner: u32,
+) {
+    let Some([first, second]) = entry_word_ptrs(table, index) else {
         return;
     };
-    // SAFETY: words of the cell. Nobody takes one that is taken: it stays so until here.
+    // SAFETY: both words belong to the entry. No CPU allocates an occupied entry, so it stays
+    // occupied until it is freed here.
     unsafe {
-        let taken = Cell([first.read_volatile(), 0]).is_taken();
+        let is_occupied = RawEntry([first.read_volatile(), 0]).is_occupied();
         let old = second.read_volatile();
-        if taken && old as u32 == owner && exchange(second, old, Reply::GIVEN_UP) {
-            first.write_volatile(Cell::FREE);
+        if is_occupied && old as u32 == owner && compare_and_swap(second, old, ReplyData::RELEASED)
+        {
+            first.write_volatile(RawEntry::FREE);
         }
     }
 }
 
-/// Changes a cell, unless it has changed since it was found; tells whether it is `to` then.
+/// Updates an entry with compare-and-swap, unless it has changed since the snapshot. Returns
+/// whether the entry now equals `new`.
 #[inline(always)]
-pub fn change<B: Layout>(table: &'static Cells<B>, found: Found, to: Cell) -> bool {
-    let Cell(old) = found.cell;
-    if to == found.cell {
+pub fn try_update_entry<B: BucketLayout>(
+    table: &'static BucketTable<B>,
+    found: EntrySnapshot,
+    new: RawEntry,
+) -> bool {
+    let RawEntry(old) = found.entry;
+    if new == found.entry {
         return true;
     }
-    let Some([first, second]) = words(table, found.place) else {
+    let Some([first, second]) = entry_word_ptrs(table, found.index) else {
         return false;
     };
-    // What fails was overtaken by another packet, whose word is as good, or the cell is not the
-    // tuple's any more.
-    if old[1] != to.0[1] && !exchange(second, old[1], to.0[1]) {
+    // A failed swap means that another packet wrote an equally good value first, or that the entry
+    // now belongs to another tuple.
+    if old[1] != new.0[1] && !compare_and_swap(second, old[1], new.0[1]) {
         return false;
     }
-    old[0] == to.0[0] || exchange(first, old[0], to.0[0])
+    old[0] == new.0[0] || compare_and_swap(first, old[0], new.0[0])
 }
 
-/// Whether another cell than the one at `place` has the mark of a key, too.
+/// Returns whether an entry other than the one at `index` also has the fingerprint of `key`.
 #[inline(always)]
-pub fn is_contested<B: Layout>(table: &'static Cells<B>, key: &Key, place: u32) -> bool {
-    let own = |bucket: u32| u32::from(place / WAYS == bucket) << (place % WAYS);
-    let first = marked(table, key.first, key.mark) & !own(key.first);
-    let second = marked(table, key.second, key.mark) & !own(key.second);
+pub fn has_duplicate_entry<B: BucketLayout>(
+    table: &'static BucketTable<B>,
+    key: &HashedTuple,
+    index: u32,
+) -> bool {
+    let own_bit = |bucket: u32| u32::from(index / WAYS == bucket) << (index % WAYS);
+    let first =
+        match_fingerprint(table, key.first_bucket, key.fingerprint) & !own_bit(key.first_bucket);
+    let second =
+        match_fingerprint(table, key.second_bucket, key.fingerprint) & !own_bit(key.second_bucket);
     first | second != 0
 }
 
 #[inline(always)]
-fn words<B: Layout>(table: &'static Cells<B>, place: u32) -> Option<[*mut u64; 2]> {
-    let bucket: *mut u64 = table.get_ptr_mut(place / WAYS)?.cast();
-    let way = (place % WAYS) as usize;
-    // SAFETY: within the bucket.
+fn entry_word_ptrs<B: BucketLayout>(
+    table: &'static BucketTable<B>,
+    index: u32,
+) -> Option<[*mut u64; 2]> {
+    let bucket: *mut u64 = table.get_ptr_mut(index / WAYS)?.cast();
+    let way = (index % WAYS) as usize;
+    // SAFETY: both offsets are within the bucket.
     Some(unsafe {
         [
-            bucket.add(way * B::FIRST_STEP),
-            bucket.add(B::SECOND + way * B::SECOND_STEP),
+            bucket.add(way * B::WORD0_STRIDE),
+            bucket.add(B::WORD1_OFFSET + way * B::WORD1_STRIDE),
         ]
     })
 }
 
-/// Has the marks of a bucket fetched into the cache, and does not wait for them.
+/// Prefetches a bucket's fingerprints into the CPU cache by loading them and ignoring the result.
 #[inline(always)]
-fn touch<B: Layout>(table: &'static Cells<B>, bucket: u32) {
+fn prefetch_bucket<B: BucketLayout>(table: &'static BucketTable<B>, bucket: u32) {
     if let Some(words) = table.get_ptr_mut(bucket) {
-        // SAFETY: words of the bucket: of its first mark and of one in the middle, which is in
-        // another line where marks take two.
+        // SAFETY: both words are within the bucket. The middle fingerprint is loaded as well
+        // because the fingerprints may span two cache lines.
         unsafe {
             let _ = words.cast::<u64>().read_volatile();
             let _ = words
                 .cast::<u64>()
-                .add(WAYS as usize / 2 * B::FIRST_STEP)
+                .add(WAYS as usize / 2 * B::WORD0_STRIDE)
                 .read_volatile();
         }
     }
 }
 
-/// Which cells of a bucket have a mark: one bit each.
+/// Returns a bitmask of the entries in `bucket` that have this fingerprint.
 #[inline(always)]
-fn marked<B: Layout>(table: &'static Cells<B>, bucket: u32, mark: u64) -> u32 {
+fn match_fingerprint<B: BucketLayout>(
+    table: &'static BucketTable<B>,
+    bucket: u32,
+    fingerprint: u64,
+) -> u32 {
     let Some(words) = table.get_ptr_mut(bucket) else {
         return 0;
     };
     let words: *mut u64 = words.cast();
-    let mut ways = 0;
+    let mut matches = 0;
     for way in 0..WAYS {
-        // SAFETY: a word of the bucket.
-        let word = unsafe { words.add(way as usize * B::FIRST_STEP).read_volatile() };
-        // 0 alone is less than 1.
-        let differs = opaque((word ^ mark) >> Cell::MARK_FROM);
-        ways |= ((differs.wrapping_sub(1) >> 63) as u32) << way;
+        // SAFETY: the word is within the bucket.
+        let word = unsafe { words.add(way as usize * B::WORD0_STRIDE).read_volatile() };
+        // Branch-free test for zero: subtracting 1 sets the top bit only if the value was 0.
+        let difference = hide_from_optimiser((word ^ fingerprint) >> RawEntry::FINGERPRINT_SHIFT);
+        matches |= ((difference.wrapping_sub(1) >> 63) as u32) << way;
     }
-    ways
+    matches
 }
 
-/// The lowest bit that is set of eight: of two cells with one mark everybody sees the same.
+/// Returns the position of the lowest set bit in an 8-bit mask. If two entries share a fingerprint,
+/// all CPUs therefore pick the same one.
 #[inline(always)]
-const fn first(ways: u32) -> u32 {
-    let lowest = ways & 0_u32.wrapping_sub(ways);
-    // What a de Bruijn sequence makes of each of the eight, and which one that was.
-    const SEQUENCE: u32 = 0b0001_1101;
-    const WHICH: u32 = {
-        let (mut which, mut way) = (0, 0);
+const fn lowest_set_bit(mask: u32) -> u32 {
+    let lowest = mask & 0_u32.wrapping_sub(mask);
+    // Multiplying by a de Bruijn sequence gives each of the eight bits a unique 3-bit code, and the
+    // table maps the code back to the bit's position.
+    const DE_BRUIJN: u32 = 0b0001_1101;
+    const POSITION_TABLE: u32 = {
+        let (mut positions, mut way) = (0, 0);
         while way < 8 {
-            which |= way << (4 * ((SEQUENCE << way) >> 5 & 7));
+            positions |= way << (4 * ((DE_BRUIJN << way) >> 5 & 7));
             way += 1;
         }
-        which
+        positions
     };
-    WHICH >> (4 * (lowest.wrapping_mul(SEQUENCE) >> 5 & 7)) & 7
+    POSITION_TABLE >> (4 * (lowest.wrapping_mul(DE_BRUIJN) >> 5 & 7)) & 7
 }
 
-/// The cheapest cell of a bucket: its worth in bits 4 and up, in 0–2 which one it is, counted from
-/// the one whose `turn` it is. A free one is worth how many are taken.
+/// Finds the entry with the lowest eviction cost in a bucket. Returns the cost in bits 4 and up,
+/// and the entry's position relative to `start_way` in bits 0–2. The cost of a free entry is the
+/// number of occupied entries in its bucket.
 #[inline(always)]
-fn cheapest<B: Layout>(
-    table: &'static Cells<B>,
+fn find_cheapest_entry<B: BucketLayout>(
+    table: &'static BucketTable<B>,
     bucket: u32,
-    worth: impl Fn(u64, *const u64) -> u64 + Copy,
-    turn: u32,
+    eviction_cost: impl Fn(u64, *const u64) -> u64 + Copy,
+    start_way: u32,
 ) -> Option<u64> {
     let words: *mut u64 = table.get_ptr_mut(bucket)?.cast();
-    // SAFETY: words of the bucket.
-    let first = |way: usize| unsafe { words.add(way * B::FIRST_STEP).read_volatile() };
-    let mut taken = 0;
-    let mut least = u64::MAX >> 1;
+    // SAFETY: the word is within the bucket.
+    let read_first_word = |way: usize| unsafe { words.add(way * B::WORD0_STRIDE).read_volatile() };
+    let mut occupied = 0;
+    let mut cheapest = u64::MAX >> 1;
     for way in 0..WAYS as usize {
-        taken += opaque(first(way) >> 63);
+        occupied += hide_from_optimiser(read_first_word(way) >> 63);
     }
     for way in 0..WAYS as usize {
-        let first = first(way);
-        // SAFETY: a word of the bucket.
-        let second = unsafe { words.add(B::SECOND + way * B::SECOND_STEP) };
-        let free = opaque(first >> 63).wrapping_sub(1) & taken;
-        let which = (way as u32).wrapping_sub(turn) % WAYS;
-        least = lesser(
-            least,
-            (worth(first, second) + free) << PLACES | u64::from(which),
+        let first = read_first_word(way);
+        // SAFETY: the word is within the bucket.
+        let second = unsafe { words.add(B::WORD1_OFFSET + way * B::WORD1_STRIDE) };
+        let cost_if_free = hide_from_optimiser(first >> 63).wrapping_sub(1) & occupied;
+        let position = (way as u32).wrapping_sub(start_way) % WAYS;
+        cheapest = branchless_min(
+            cheapest,
+            (eviction_cost(first, second) + cost_if_free) << CANDIDATE_BITS | u64::from(position),
         );
     }
-    Some(least)
+    Some(cheapest)
 }
 
-/// The lesser of two numbers of less than 63 bits.
+/// Returns the minimum of two numbers below 2⁶³ without branching.
 #[inline(always)]
-fn lesser(a: u64, b: u64) -> u64 {
-    let apart = b.wrapping_sub(a);
-    let less = 0_u64.wrapping_sub(opaque(apart >> 63));
-    a.wrapping_add(apart & less)
+fn branchless_min(a: u64, b: u64) -> u64 {
+    let difference = b.wrapping_sub(a);
+    let b_is_less_mask = 0_u64.wrapping_sub(hide_from_optimiser(difference >> 63));
+    a.wrapping_add(difference & b_is_less_mask)
 }

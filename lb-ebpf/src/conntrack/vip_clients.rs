@@ -1,33 +1,37 @@
-//! Which clients come by frontends to backends on this node.
+//! A lossy set of the client IPs that have reached a local backend through a frontend.
 
-use lb_common::{Addr, config::MAX_VISITORS, hash};
+use lb_common::{Addr, config::MAX_VIP_CLIENTS, hash};
 
 use crate::{
-    maps::{VISITORS, dry_run},
+    maps::{VIP_CLIENTS, is_dry_run},
     support::block,
 };
 
-/// Notes that the client does.
+/// Adds a client IP to the set of VIP clients, replacing any other client with the same index.
 #[inline(always)]
-pub fn greet(addr: &Addr) {
-    let (place, name) = visitor(addr);
-    match block::place(&VISITORS, place) {
-        // SAFETY: a word of a map value, stored as a whole.
-        Some(entry) if !dry_run() => unsafe { entry.write_volatile(name) },
+pub fn insert_vip_client(addr: &Addr) {
+    let (index, fingerprint) = index_and_fingerprint(addr);
+    match block::element_ptr(&VIP_CLIENTS, index) {
+        // SAFETY: the pointer is to one word of a map value, which is stored atomically.
+        Some(entry) if !is_dry_run() => unsafe { entry.write_volatile(fingerprint) },
         _ => {}
     }
 }
 
-/// Whether the client has done so, and nobody since who would be noted in its place.
+/// Returns whether a client IP is in the set of VIP clients. It may have been displaced by another
+/// client with the same index.
 #[inline(always)]
-pub fn know(addr: &Addr) -> bool {
-    let (place, name) = visitor(addr);
-    block::entry(&VISITORS, place) == Some(name)
+pub fn contains_vip_client(addr: &Addr) -> bool {
+    let (index, fingerprint) = index_and_fingerprint(addr);
+    block::read_element(&VIP_CLIENTS, index) == Some(fingerprint)
 }
 
-/// Where a client is noted, and how.
+/// Returns the array index and the non-zero fingerprint for a client IP.
 #[inline(always)]
-fn visitor(addr: &Addr) -> (u32, u32) {
+fn index_and_fingerprint(addr: &Addr) -> (u32, u32) {
     let hash = hash::addr_hash(addr);
-    (hash::reduce(hash, MAX_VISITORS as u32), hash as u32 | 1)
+    (
+        hash::reduce_to_range(hash, MAX_VIP_CLIENTS as u32),
+        hash as u32 | 1,
+    )
 }

@@ -1,4 +1,4 @@
-//! Where a packet leaves: the kernel's own routing and neighbour tables.
+//! Next-hop resolution with `bpf_fib_lookup`, which uses the kernel's routing and neighbour tables.
 
 use aya_ebpf::{
     bindings::{
@@ -9,330 +9,386 @@ use aya_ebpf::{
 };
 use lb_common::{
     Device, Family, Hook, Port, Verdict,
-    device::{is_handover, returns},
-    tunnel::overhead,
+    device::{has_dsr_marker, previous_owner_hops},
+    tunnel::encap_overhead,
 };
 
 use crate::{
-    maps::{BY_SOURCE, DEVICES, dry_run},
+    maps::{DEVICES, POLICY_ROUTING, is_dry_run},
     packet::{
         frame::{Context, Frame},
         headers::Headers,
-        protocol::IPV4_LEN,
+        protocol::IPV4_HEADER_LEN,
         simple,
-        view::opaque,
+        view::hide_from_optimiser,
     },
     support::{
-        plan::{Plan, Step},
-        scratch::Work,
+        plan::{PacketPlan, Step},
+        scratch::Scratch,
         trace,
     },
 };
 
-/// How a packet would leave.
+/// The outcome of a FIB lookup that found a route.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Way {
-    /// The next hop's link address is known.
+pub enum FibResult {
+    /// The next hop's MAC address is known.
     Resolved,
-    /// It takes TC to send it: the kernel does not know the neighbour yet, or the packet
-    /// is larger than the MTU and may be several at TC.
-    NotByXdp,
-    /// It is larger than the MTU.
-    TooBig,
+    /// Only TC can send the packet. Either the neighbour is unresolved, or the packet exceeds the
+    /// MTU at XDP and may turn out to be a GRO aggregate at TC.
+    NeedsTc,
+    /// The packet exceeds the MTU of the route.
+    ExceedsMtu,
 }
 
-/// Asks the kernel how [`Work::to`] would get to [`Work::hop`]: interface and link addresses are then
-/// in [`Work::fib`], and where the packet is longer than the MTU that. The interface is
-/// then not there: who wants it whatever the length gives a length of 0.
+/// Looks up the route to [`Scratch::route_dst`] for the tuple [`Scratch::translated`]. Stores the
+/// egress interface and MAC addresses in [`Scratch::fib`].
+///
+/// If `len` exceeds the MTU, only the MTU is stored. Pass a length of 0 to get the interface
+/// regardless of the MTU.
 #[inline(always)]
-pub fn lookup(
+pub fn lookup_route(
     ctx: Context<'_>,
     headers: &Headers,
-    work: &mut Work,
+    scratch: &mut Scratch,
     len: u16,
-) -> Result<Way, Verdict> {
-    let Work { fib, to, hop, .. } = work;
-    // A packet may be handed over to a peer that is known by its other family's address;
-    // then the source, which only policy rules look at, is none.
-    let same = to.family() == hop.family();
-    fib.l4_protocol = to.protocol;
-    fib.sport = to.src_port.word();
-    fib.dport = to.dst_port.word();
+) -> Result<FibResult, Verdict> {
+    let Scratch {
+        fib,
+        translated,
+        route_dst,
+        ..
+    } = scratch;
+    // A DSR peer may be known by an address of the other family. The source address, which only
+    // policy rules use, is then left unspecified.
+    let same_family = translated.family() == route_dst.family();
+    fib.l4_protocol = translated.protocol;
+    fib.sport = translated.src_port.network_order();
+    fib.dport = translated.dst_port.network_order();
     fib.__bindgen_anon_1.tot_len = len;
     fib.ifindex = ctx.ifindex;
-    match hop.family() {
+    match route_dst.family() {
         Family::V4 => {
             fib.family = 2;
             fib.__bindgen_anon_2.rt_metric = 0;
             fib.__bindgen_anon_2.tos = headers.tos;
-            fib.__bindgen_anon_3.ipv4_src = if same { to.src.v4_word() } else { 0 };
-            fib.__bindgen_anon_4.ipv4_dst = hop.v4_word();
+            fib.__bindgen_anon_3.ipv4_src = if same_family {
+                translated.src.v4_word()
+            } else {
+                0
+            };
+            fib.__bindgen_anon_4.ipv4_dst = route_dst.v4_word();
         }
         Family::V6 => {
             fib.family = 10;
             fib.__bindgen_anon_2.flowinfo = 0;
-            // Of bytes that it knows to be 0 the compiler would have a function of its own make a row.
-            let none = [opaque(0) as u32; 4];
-            fib.__bindgen_anon_3.ipv6_src = if same { to.src.words() } else { none };
-            fib.__bindgen_anon_4.ipv6_dst = hop.words();
+            // Hide the zeros from the compiler, which would otherwise emit a call to `memset`.
+            let unspecified = [hide_from_optimiser(0) as u32; 4];
+            fib.__bindgen_anon_3.ipv6_src = if same_family {
+                translated.src.words()
+            } else {
+                unspecified
+            };
+            fib.__bindgen_anon_4.ipv6_dst = route_dst.words();
         }
     }
     fib.__bindgen_anon_5.tbid = 0;
-    // SAFETY: the context of this run and a value of the size that is passed.
+    // SAFETY: the helper gets this program's context and a struct of the stated size.
     let ret = unsafe { bpf_fib_lookup(ctx.raw, &raw mut *fib, size_of::<FibParams>() as i32, 0) };
-    let resolved = match ret as u32 {
-        BPF_FIB_LKUP_RET_SUCCESS => Way::Resolved,
+    let fib_result = match ret as u32 {
+        BPF_FIB_LKUP_RET_SUCCESS => FibResult::Resolved,
         BPF_FIB_LKUP_RET_NO_NEIGH => {
-            // The kernel tells no MTU then. The packet must go, or nobody asks for the neighbour.
+            // The kernel reports no MTU in this case. The packet must still be sent, to trigger
+            // neighbour resolution.
             fib.__bindgen_anon_1.mtu_result = u16::MAX;
-            Way::NotByXdp
+            FibResult::NeedsTc
         }
-        // A driver may have put packets together as well, and XDP cannot tell.
-        BPF_FIB_LKUP_RET_FRAG_NEEDED if ctx.hook == Hook::Xdp => Way::NotByXdp,
-        BPF_FIB_LKUP_RET_FRAG_NEEDED => return Ok(Way::TooBig),
+        // The driver may have aggregated several packets, which XDP cannot detect.
+        BPF_FIB_LKUP_RET_FRAG_NEEDED if ctx.hook == Hook::Xdp => FibResult::NeedsTc,
+        BPF_FIB_LKUP_RET_FRAG_NEEDED => return Ok(FibResult::ExceedsMtu),
         BPF_FIB_LKUP_RET_FWD_DISABLED => return Err(Verdict::ForwardingOff),
         _ => return Err(Verdict::NoRoute),
     };
-    trace::egress(fib.ifindex);
-    Ok(resolved)
+    trace::record_egress_interface(fib.ifindex);
+    Ok(fib_result)
 }
 
-/// Whether an interface is a tunnel.
+/// Returns whether an interface is a tunnel device.
 #[inline(always)]
-pub fn by_tunnel(ifindex: u32) -> bool {
-    // SAFETY: one byte is read.
-    unsafe { DEVICES.get(ifindex) }.is_some_and(|device| device.tunnel != 0)
+pub fn is_tunnel_device(ifindex: u32) -> bool {
+    // SAFETY: only one byte is read.
+    unsafe { DEVICES.get(ifindex) }.is_some_and(|device| device.is_tunnel != 0)
 }
 
-/// Finds the way on for [`Work::to`] towards [`Work::hop`]; [`Way::TooBig`] only where its sender
-/// shall hear of that.
+/// Checks the TTL, looks up the route to [`Scratch::route_dst`], and checks that this hook can send
+/// the packet. Returns [`FibResult::ExceedsMtu`] only if the sender should get an ICMP error.
 #[inline(always)]
-fn way_on(ctx: Context<'_>, headers: &Headers, work: &mut Work) -> Result<Way, Verdict> {
+fn lookup_forwarding_route(
+    ctx: Context<'_>,
+    headers: &Headers,
+    scratch: &mut Scratch,
+) -> Result<FibResult, Verdict> {
     if headers.ttl <= 1 {
         return Err(Verdict::TtlExpired);
     }
-    let len = ctx.packet_len(headers) as u16;
-    let mut way = lookup(ctx, headers, work, len)?;
-    trace::rewritten(&work.to);
-    if way == Way::TooBig {
-        if headers.whole {
-            return Ok(way);
+    let len = ctx.wire_ip_len(headers) as u16;
+    let mut fib_result = lookup_route(ctx, headers, scratch, len)?;
+    trace::record_translated_tuple(&scratch.translated);
+    if fib_result == FibResult::ExceedsMtu {
+        if headers.dont_fragment {
+            return Ok(fib_result);
         }
-        // Who lets routers cut it does not listen to the answer. The kernel cuts what a
-        // tunnel makes of it.
-        lookup(ctx, headers, work, 0)?;
-        if !by_tunnel(work.fib.ifindex) {
+        // A sender that does not set DF ignores ICMP errors about the MTU. On a tunnel device, the
+        // kernel fragments the outer packet.
+        lookup_route(ctx, headers, scratch, 0)?;
+        if !is_tunnel_device(scratch.fib.ifindex) {
             return Err(Verdict::Uncut);
         }
-        way = Way::NotByXdp;
+        fib_result = FibResult::NeedsTc;
     }
-    if ctx.can_send(headers, work.fib.ifindex, way == Way::Resolved) {
-        Ok(way)
+    if ctx.can_send(
+        headers,
+        scratch.fib.ifindex,
+        fib_result == FibResult::Resolved,
+    ) {
+        Ok(fib_result)
     } else {
         Err(Verdict::LeftToTc)
     }
 }
 
-/// The plan for [`Work::to`] to leave towards [`Work::hop`], or what to do instead.
+/// Resolves the next hop towards [`Scratch::route_dst`]. Returns `plan`, or a replacement if the
+/// packet exceeds the MTU or must be encapsulated.
 #[inline(always)]
-pub fn leave(
+pub fn resolve_next_hop(
     ctx: Context<'_>,
     headers: &Headers,
-    work: &mut Work,
-    plan: Plan,
-) -> Result<Plan, Verdict> {
-    let way = way_on(ctx, headers, work)?;
-    if way == Way::TooBig {
-        return Ok(Step::TooBig.with(Verdict::TooBig));
+    scratch: &mut Scratch,
+    plan: PacketPlan,
+) -> Result<PacketPlan, Verdict> {
+    let fib_result = lookup_forwarding_route(ctx, headers, scratch)?;
+    if fib_result == FibResult::ExceedsMtu {
+        return Ok(Step::SendPacketTooBig.with_verdict(Verdict::TooBig));
     }
-    if plan.step != Step::HandOver {
+    if plan.step != Step::ForwardDsr {
         return Ok(plan);
     }
-    if by_router(work) {
-        work.returns = 0;
-        return tunnel(ctx, headers, work, plan.verdict);
+    if is_via_gateway(scratch) {
+        scratch.previous_owner_hops = 0;
+        return plan_encapsulation(ctx, headers, scratch, plan.verdict);
     }
-    work.fib.smac = peer(work, way)?.handover_mac();
+    scratch.fib.smac = egress_device_to_peer(scratch, fib_result)?.dsr_source_mac();
     Ok(plan)
 }
 
-/// Whether routers stand before [`Work::hop`], as [`lookup`] has found.
+/// Returns whether the last FIB lookup found that [`Scratch::route_dst`] is behind a gateway rather
+/// than on-link.
 #[inline(always)]
-pub fn by_router(work: &Work) -> bool {
-    let Work { fib, hop, .. } = work;
-    // SAFETY: any numbers are valid. The kernel puts the router in place of the destination.
+pub fn is_via_gateway(scratch: &Scratch) -> bool {
+    let Scratch { fib, route_dst, .. } = scratch;
+    // SAFETY: any bit pattern is valid for these union fields. The kernel overwrites the
+    // destination with the gateway's address.
     unsafe {
-        match hop.family() {
-            Family::V4 => fib.family != 2 || fib.__bindgen_anon_4.ipv4_dst != hop.v4_word(),
-            Family::V6 => fib.__bindgen_anon_4.ipv6_dst != hop.words(),
+        match route_dst.family() {
+            Family::V4 => fib.family != 2 || fib.__bindgen_anon_4.ipv4_dst != route_dst.v4_word(),
+            Family::V6 => fib.__bindgen_anon_4.ipv6_dst != route_dst.words(),
         }
     }
 }
 
-/// The plan for a packet to leave inside another one.
+/// Returns the plan to encapsulate a packet in GUE. If it does not fit the tunnel MTU, the plan is
+/// to fragment it or to send an ICMP error.
 #[inline(always)]
-fn tunnel(
+fn plan_encapsulation(
     ctx: Context<'_>,
     headers: &Headers,
-    work: &mut Work,
+    scratch: &mut Scratch,
     verdict: Verdict,
-) -> Result<Plan, Verdict> {
-    // SAFETY: any number is valid.
-    let mtu = unsafe { work.fib.__bindgen_anon_1.mtu_result };
-    let room = mtu.saturating_sub(overhead(work.hop.family()) as u16);
-    if ctx.packet_len(headers) <= room.into() {
-        return Ok(Step::Tunnel.with(verdict));
+) -> Result<PacketPlan, Verdict> {
+    // SAFETY: any bit pattern is valid for this union field.
+    let mtu = unsafe { scratch.fib.__bindgen_anon_1.mtu_result };
+    let inner_mtu = mtu.saturating_sub(encap_overhead(scratch.route_dst.family()) as u16);
+    if ctx.wire_ip_len(headers) <= inner_mtu.into() {
+        return Ok(Step::Encapsulate.with_verdict(verdict));
     }
     if ctx.hook == Hook::Xdp {
         return Err(Verdict::LeftToTc);
     }
-    work.fib.__bindgen_anon_1.mtu_result = room;
-    if !headers.whole {
-        return match ctx.is_single() && headers.l4() - headers.l3() == IPV4_LEN {
-            true => Ok(Step::Halves.with(verdict)),
+    scratch.fib.__bindgen_anon_1.mtu_result = inner_mtu;
+    if !headers.dont_fragment {
+        return match ctx.is_non_gso_skb()
+            && headers.l4_offset() - headers.l3_offset() == IPV4_HEADER_LEN
+        {
+            true => Ok(Step::FragmentAndEncapsulate.with_verdict(verdict)),
             false => Err(Verdict::Uncut),
         };
     }
-    Ok(Step::TooBig.with(Verdict::TooBig))
+    Ok(Step::SendPacketTooBig.with_verdict(Verdict::TooBig))
 }
 
-/// The same for one that goes back to the node that had the VIP before.
+/// Resolves the next hop towards the VIP's previous owner, and returns the plan to forward the
+/// packet there.
 #[inline(always)]
-pub fn back(ctx: Context<'_>, headers: &Headers, work: &mut Work) -> Result<Plan, Verdict> {
-    let way = way_on(ctx, headers, work)?;
-    if way == Way::TooBig {
-        return Ok(Step::TooBig.with(Verdict::TooBig));
+pub fn route_to_previous_owner(
+    ctx: Context<'_>,
+    headers: &Headers,
+    scratch: &mut Scratch,
+) -> Result<PacketPlan, Verdict> {
+    let fib_result = lookup_forwarding_route(ctx, headers, scratch)?;
+    if fib_result == FibResult::ExceedsMtu {
+        return Ok(Step::SendPacketTooBig.with_verdict(Verdict::TooBig));
     }
-    if by_router(work) {
-        work.returns = 1 + ctx.returns();
-        return tunnel(ctx, headers, work, Verdict::Returned);
+    if is_via_gateway(scratch) {
+        scratch.previous_owner_hops = 1 + ctx.previous_owner_hops();
+        return plan_encapsulation(ctx, headers, scratch, Verdict::Returned);
     }
-    let device = peer(work, way)?;
-    // It came from there: that node does not run Naru any more, or knows no such VIP.
-    if ctx.view.load::<[u8; 6]>(6) == Some(work.fib.dmac) {
+    let device = egress_device_to_peer(scratch, fib_result)?;
+    // The packet came from the previous owner, so that node no longer runs Naru or does not know
+    // the VIP.
+    if ctx.view.load::<[u8; 6]>(6) == Some(scratch.fib.dmac) {
         return Err(Verdict::NoPeer);
     }
-    work.fib.smac = device.return_mac(ctx.returns());
-    Ok(Step::GiveBack.with(Verdict::Returned))
+    scratch.fib.smac = device.source_mac_to_previous_owner(ctx.previous_owner_hops());
+    Ok(Step::ForwardToPreviousOwner.with_verdict(Verdict::Returned))
 }
 
-/// The interface by which a frame goes to another node that runs Naru.
+/// Returns the egress interface towards an on-link Naru node. Fails if that node's MAC address is
+/// unresolved.
 #[inline(always)]
-fn peer(work: &Work, way: Way) -> Result<&'static Device, Verdict> {
-    if way != Way::Resolved {
+fn egress_device_to_peer(
+    scratch: &Scratch,
+    fib_result: FibResult,
+) -> Result<&'static Device, Verdict> {
+    if fib_result != FibResult::Resolved {
         return Err(Verdict::NoPeer);
     }
-    // SAFETY: the hardware address of an entry changes with the interface's own.
-    unsafe { DEVICES.get(work.fib.ifindex) }.ok_or(Verdict::NoDevice)
+    // SAFETY: the entry's MAC address changes only when the interface's MAC address does.
+    unsafe { DEVICES.get(scratch.fib.ifindex) }.ok_or(Verdict::NoDevice)
 }
 
-/// Finds the way for an answer to a packet that another node has sent on: its sender is then in
-/// [`Work::hop`], its way in [`Work::fib`], whose MTU stays what it was.
+/// Looks up the route for an error response to the client, for a packet that another node forwarded
+/// here. Stores the route in [`Scratch::fib`] but preserves the MTU there, which the response may
+/// report.
 #[inline(always)]
-pub fn way_back(ctx: Context<'_>, headers: &Headers, work: &mut Work) -> Result<(), Verdict> {
-    // SAFETY: any number is valid.
-    let mtu = unsafe { work.fib.__bindgen_anon_1.mtu_result };
-    work.to = headers.tuple.reversed();
-    work.hop = headers.tuple.src;
-    let way = lookup(ctx, headers, work, 0)?;
-    if !ctx.can_send(headers, work.fib.ifindex, way == Way::Resolved) {
+pub fn route_response_to_client(
+    ctx: Context<'_>,
+    headers: &Headers,
+    scratch: &mut Scratch,
+) -> Result<(), Verdict> {
+    // SAFETY: any bit pattern is valid for this union field.
+    let mtu = unsafe { scratch.fib.__bindgen_anon_1.mtu_result };
+    scratch.translated = headers.tuple.reversed();
+    scratch.route_dst = headers.tuple.src;
+    let fib_result = lookup_route(ctx, headers, scratch, 0)?;
+    if !ctx.can_send(
+        headers,
+        scratch.fib.ifindex,
+        fib_result == FibResult::Resolved,
+    ) {
         return Err(Verdict::LeftToTc);
     }
-    work.fib.__bindgen_anon_1.mtu_result = mtu;
+    scratch.fib.__bindgen_anon_1.mtu_result = mtu;
     Ok(())
 }
 
-/// Whether routing rules choose the way by an address that frontends have.
+/// Returns whether any policy routing rule matches a frontend address as the source.
 #[inline(always)]
-pub fn is_by_source() -> bool {
-    BY_SOURCE.get(0).is_some_and(|it| *it != 0)
+pub fn has_policy_routing_rules() -> bool {
+    POLICY_ROUTING.get(0).is_some_and(|flag| *flag != 0)
 }
 
-/// Sends a frame that leaves the way that its addresses have now; gives the action, or none where it is
-/// on that already.
+/// Routes an outgoing reply again, using its addresses after reverse NAT. Returns the TC action, or
+/// `None` if the frame is already on the right route.
 #[inline(always)]
-pub fn go<F: Frame>(frame: &mut F) -> Option<i32> {
-    let (headers, work) = (Headers::of(F::HOOK).ok()?, Work::of(F::HOOK).ok()?);
-    // At once to where they belong: kernel 6.1 has no more room on the stack.
+pub fn reroute_by_source<F: Frame>(frame: &mut F) -> Option<i32> {
+    let (headers, scratch) = (
+        Headers::for_hook(F::HOOK).ok()?,
+        Scratch::for_hook(F::HOOK).ok()?,
+    );
+    // Copy the fields to scratch memory at once, because Linux 6.1 has no stack space left here.
     {
-        let network = simple::network(frame.context())?;
-        (work.to.src, work.to.dst) = (network.src, network.dst);
-        (work.to.src_port, work.to.dst_port) = (Port::default(), Port::default());
-        (work.to.protocol, headers.tos) = (network.protocol, network.tos);
+        let network = simple::parse_ip_header(frame.context())?;
+        (scratch.translated.src, scratch.translated.dst) = (network.src, network.dst);
+        (scratch.translated.src_port, scratch.translated.dst_port) =
+            (Port::default(), Port::default());
+        (scratch.translated.protocol, headers.tos) = (network.protocol, network.tos);
     }
-    work.hop = work.to.dst;
-    let way = lookup(frame.context(), headers, work, 0).ok()?;
-    let here = frame.context();
-    let fib = &work.fib;
-    if way != Way::Resolved {
-        // Who has to ask for the link address first finds the way once more.
-        return frame.send(fib.ifindex, [[0; 6]; 2]).ok();
+    scratch.route_dst = scratch.translated.dst;
+    let fib_result = lookup_route(frame.context(), headers, scratch, 0).ok()?;
+    let ctx = frame.context();
+    let fib = &scratch.fib;
+    if fib_result != FibResult::Resolved {
+        // The kernel resolves the neighbour, and looks up the route again to do so.
+        return frame.send_to_next_hop(fib.ifindex, [[0; 6]; 2]).ok();
     }
-    if fib.ifindex == here.ifindex && here.view.load::<[u8; 6]>(0) == Some(fib.dmac) {
+    if fib.ifindex == ctx.ifindex && ctx.view.load::<[u8; 6]>(0) == Some(fib.dmac) {
         return None;
     }
-    work.link = [fib.dmac, fib.smac];
-    frame.hand_over(fib.ifindex, &work.link).ok()
+    scratch.macs = [fib.dmac, fib.smac];
+    frame.send_with_macs(fib.ifindex, &scratch.macs).ok()
 }
 
 impl Context<'_> {
-    /// Whether a peer handed the frame over: it is for this node, and goes no further.
+    /// Returns whether a peer forwarded the frame by DSR. Such a frame must be served on this node
+    /// and is never forwarded again.
     #[inline(always)]
-    pub fn is_handover(&self) -> bool {
-        self.view.load(6).is_some_and(is_handover)
+    pub fn is_dsr_from_peer(&self) -> bool {
+        self.view.load(6).is_some_and(has_dsr_marker)
     }
 
-    /// How often the frame has gone back to a node that had the VIP before.
+    /// Returns how many times the frame has been forwarded to a previous owner of its VIP: 0, 1 or
+    /// 2.
     #[inline(always)]
-    pub fn returns(&self) -> u32 {
-        self.view.load(6).map_or(0, returns)
+    pub fn previous_owner_hops(&self) -> u32 {
+        self.view.load(6).map_or(0, previous_owner_hops)
     }
 
-    /// Whether another node sent the frame on: who it is from is not behind its link address.
+    /// Returns whether another Naru node forwarded the frame. Its source MAC address then does not
+    /// lead back to the client.
     #[inline(always)]
-    pub fn is_sent_on(&self) -> bool {
-        self.is_handover() || self.returns() != 0
+    pub fn is_forwarded_by_peer(&self) -> bool {
+        self.is_dsr_from_peer() || self.previous_owner_hops() != 0
     }
 
-    /// Whether this hook may rewrite the frame; none where it was not sent to this
-    /// host's own hardware address.
+    /// Returns whether this hook may rewrite the frame, or `None` if the frame is not addressed to
+    /// this host's MAC address.
     ///
-    /// Generic XDP may not: the stack may have put segments together and left their
-    /// checksum to the device, which XDP neither sees nor can keep right. TC can.
+    /// Generic XDP may not. The stack may have aggregated segments and left their checksum to the
+    /// device, which only TC can see and keep correct.
     #[inline(always)]
-    pub fn rewrites(&self) -> Option<bool> {
+    pub fn can_rewrite(&self) -> Option<bool> {
         if self.hook != Hook::Xdp {
-            return self.host_frame.then_some(true);
+            return self.addressed_to_host.then_some(true);
         }
-        // SAFETY: the hardware address of an entry changes with the interface's own.
+        // SAFETY: the entry's MAC address changes only when the interface's MAC address does.
         let device = unsafe { DEVICES.get(self.ifindex) }?;
         let native = device.xdp_redirect != 0;
-        // The dry run foretells what TC will do.
-        (self.view.load::<[u8; 6]>(0) == Some(device.mac)).then_some(native || dry_run())
+        // A dry run also predicts what TC would do.
+        (self.view.load::<[u8; 6]>(0) == Some(device.mac)).then_some(native || is_dry_run())
     }
 
-    /// Whether this is TC ingress of an interface where XDP changes nothing: what is for a backend itself
-    /// is as its client sent it.
+    /// Returns whether this is TC ingress on an interface without native XDP. Nothing has rewritten
+    /// the packet there, so a pod IP as its destination was set by the client.
     #[inline(always)]
-    pub fn is_first(&self) -> bool {
-        // SAFETY: one word is read.
+    pub fn is_tc_without_native_xdp(&self) -> bool {
+        // SAFETY: only one word is read.
         let device = || unsafe { DEVICES.get(self.ifindex) };
-        self.hook == Hook::TcIngress && device().is_some_and(|it| it.xdp_redirect == 0)
+        self.hook == Hook::TcIngress && device().is_some_and(|device| device.xdp_redirect == 0)
     }
 
-    /// Whether this hook can send by the interface `egress` itself, its neighbour being
-    /// `resolved` or not; otherwise TC ingress does.
+    /// Returns whether this hook can send the packet through interface `egress`. If not, the packet
+    /// is left to TC ingress. `resolved` says whether the next hop's MAC address is known.
     #[inline(always)]
     pub fn can_send(&self, headers: &Headers, egress: u32, resolved: bool) -> bool {
         if self.hook != Hook::Xdp {
             return true;
         }
-        if headers.is_tagged() {
+        if headers.has_vlan_tag() {
             return false;
         }
-        // SAFETY: one word is read.
-        let redirects =
+        // SAFETY: only one word is read.
+        let supports_redirect =
             || unsafe { DEVICES.get(egress) }.is_some_and(|device| device.xdp_redirect != 0);
-        resolved && (egress == self.ifindex || redirects())
+        resolved && (egress == self.ifindex || supports_redirect())
     }
 }

@@ -1,138 +1,168 @@
-//! Packets to and from nodes behind routers: each travels inside another one, see [`lb_common::tunnel`].
+//! Generic UDP Encapsulation (GUE) for packets exchanged with Naru nodes behind routers.
 
 use lb_common::{
-    Addr, AddressUse, Family, Port, Protocol, Tuple, Verdict,
-    checksum::Delta,
-    device::{HALF, sent_on},
+    Addr, AddressRoles, Family, Port, Protocol, Tuple, Verdict,
+    checksum::ChecksumDelta,
+    device::{SECOND_FRAGMENT_MARKER, forwarding_source_mac},
     flow::tcp_flag,
-    tunnel::{PORT, returns, segment, source_port},
+    tunnel::{PORT, mss_limit_for_family, previous_owner_hops_from_port, source_port},
 };
 
 use crate::{
-    maps::{ADDRESSES, PEERS, SEGMENTS},
+    maps::{ADDRESSES, PEERS, TUNNEL_MSS},
     packet::{
         frame::Frame,
         headers::Headers,
         protocol::{
-            ETH_LEN, IPV4_LEN, TCP_LEN, UDP_LEN, address_offsets, ethertype_of, network_len,
+            ETH_HEADER_LEN, IPV4_HEADER_LEN, TCP_HEADER_LEN, UDP_HEADER_LEN, address_offsets,
+            ethertype_for, ip_header_len,
         },
         simple,
     },
-    support::{scratch::Work, trace},
+    support::{scratch::Scratch, trace},
 };
 
-/// Puts the packet into one to the node at [`Work::hop`].
+/// Encapsulates the packet in GUE, addressed to the node at [`Scratch::route_dst`].
 #[inline(always)]
-pub fn wrap<F: Frame>(frame: &mut F, headers: &Headers, work: &Work) -> Result<(), Verdict> {
-    let peer = work.hop;
-    // SAFETY: an entry changes with this node's own address.
-    let own = unsafe { PEERS.get(&peer) }.ok_or(Verdict::NoPeer)?;
-    let source = source_port(&headers.tuple, work.returns);
-    let outer = Tuple::new(*own, source, peer, PORT, Protocol::Udp as u8);
-    trace::wrapped(&outer);
-    let (family, len) = (peer.family(), headers.ip_len as usize + UDP_LEN);
-    frame.tunnel(family, true)?;
-    frame.store(12, ethertype_of(family))?;
-    frame.network(ETH_LEN, &outer, outer.protocol, len)?;
-    // Without a checksum: the packet inside has its own (RFC 6935).
+pub fn encap<F: Frame>(frame: &mut F, headers: &Headers, scratch: &Scratch) -> Result<(), Verdict> {
+    let peer = scratch.route_dst;
+    // SAFETY: the entry changes only when this node's address does.
+    let local_addr = unsafe { PEERS.get(&peer) }.ok_or(Verdict::NoPeer)?;
+    let src_port = source_port(&headers.tuple, scratch.previous_owner_hops);
+    let outer = Tuple::new(*local_addr, src_port, peer, PORT, Protocol::Udp as u8);
+    trace::record_outer_tuple(&outer);
+    let (family, len) = (peer.family(), headers.ip_len as usize + UDP_HEADER_LEN);
+    frame.adjust_tunnel_room(family, true)?;
+    frame.write_bytes_at(12, ethertype_for(family))?;
+    frame.write_ip_header(ETH_HEADER_LEN, &outer, outer.protocol, len)?;
+    // The outer UDP checksum is zero, because the inner packet has its own (RFC 6935).
     let [a, b] = (len as u16).to_be_bytes();
     let length = u32::from_ne_bytes([a, b, 0, 0]);
-    let ports = u32::from(source.word()) | u32::from(PORT.word()) << 16;
-    frame.store(ETH_LEN + network_len(family), [ports, length])
+    let ports = u32::from(src_port.network_order()) | u32::from(PORT.network_order()) << 16;
+    frame.write_bytes_at(ETH_HEADER_LEN + ip_header_len(family), [ports, length])
 }
 
-/// Leaves a half of an IPv4 packet that is too long, as a router would that fragments it. First comes the
-/// first one, whose length is most of what there is room for.
+/// Turns an IPv4 packet that is too long for the tunnel into one of two fragments. The first pass
+/// produces the first fragment, as large as the tunnel allows, and re-injects a clone that becomes
+/// the second.
 #[inline(always)]
-pub fn halve<F: Frame>(frame: &mut F, headers: &mut Headers, work: &Work) -> Result<(), Verdict> {
-    // SAFETY: any number is valid.
-    let room = unsafe { work.fib.__bindgen_anon_1.mtu_result };
-    // Offsets count in eights.
-    let first = usize::from(room).saturating_sub(IPV4_LEN) & 0xff8;
-    let from: [u8; 3] = frame.context().view.load(6).ok_or(Verdict::EmitFailed)?;
-    let second = from == HALF;
-    if first == 0 {
+pub fn fragment_ipv4<F: Frame>(
+    frame: &mut F,
+    headers: &mut Headers,
+    scratch: &Scratch,
+) -> Result<(), Verdict> {
+    // SAFETY: any bit pattern is valid for this union field.
+    let inner_mtu = unsafe { scratch.fib.__bindgen_anon_1.mtu_result };
+    // Fragment offsets are in units of 8 bytes.
+    let first_payload_len = usize::from(inner_mtu).saturating_sub(IPV4_HEADER_LEN) & 0xff8;
+    let src_mac_prefix: [u8; 3] = frame.context().view.load(6).ok_or(Verdict::EmitFailed)?;
+    let is_second = src_mac_prefix == SECOND_FRAGMENT_MARKER;
+    if first_payload_len == 0 {
         return Err(Verdict::Uncut);
     }
-    if !second {
-        frame.store(6, HALF)?;
+    if !is_second {
+        frame.write_bytes_at(6, SECOND_FRAGMENT_MARKER)?;
     }
-    let whole = headers.ip_len as usize;
-    frame.halve(first, second)?;
+    let original_len = headers.ip_len as usize;
+    frame.cut_to_fragment(first_payload_len, is_second)?;
     let words: [u32; 3] = frame
         .context()
         .view
-        .load(ETH_LEN)
+        .load(ETH_HEADER_LEN)
         .ok_or(Verdict::EmitFailed)?;
     let [version, tos, a, b] = words[0].to_ne_bytes();
     let [c, d, e, f] = words[1].to_ne_bytes();
     let [ttl, protocol, g, h] = words[2].to_ne_bytes();
-    let part = u16::from_be_bytes([e, f]);
-    let (len, part_now) = match second {
-        true => (whole.saturating_sub(first), part + (first / 8) as u16),
-        false => (IPV4_LEN + first, part | 0x2000),
+    let old_fragment_field = u16::from_be_bytes([e, f]);
+    let (len, new_fragment_field) = match is_second {
+        true => (
+            original_len.saturating_sub(first_payload_len),
+            old_fragment_field + (first_payload_len / 8) as u16,
+        ),
+        false => (
+            IPV4_HEADER_LEN + first_payload_len,
+            old_fragment_field | 0x2000,
+        ),
     };
     let [i, j] = (len as u16).to_be_bytes();
-    let [k, l] = part_now.to_be_bytes();
-    let change = Delta::NONE
-        .word16(u16::from_ne_bytes([a, b]), u16::from_ne_bytes([i, j]))
-        .word16(u16::from_ne_bytes([e, f]), u16::from_ne_bytes([k, l]));
-    let [g, h] = change.apply(u16::from_ne_bytes([g, h])).to_ne_bytes();
+    let [k, l] = new_fragment_field.to_be_bytes();
+    let delta = ChecksumDelta::NONE
+        .replace_u16(u16::from_ne_bytes([a, b]), u16::from_ne_bytes([i, j]))
+        .replace_u16(u16::from_ne_bytes([e, f]), u16::from_ne_bytes([k, l]));
+    let [g, h] = delta.apply(u16::from_ne_bytes([g, h])).to_ne_bytes();
     let words = [[version, tos, i, j], [c, d, k, l], [ttl, protocol, g, h]];
-    frame.store(ETH_LEN, words.map(u32::from_ne_bytes))?;
+    frame.write_bytes_at(ETH_HEADER_LEN, words.map(u32::from_ne_bytes))?;
     headers.ip_len = len as u32;
     Ok(())
 }
 
-/// Has a client that a pod here answers send no segments that do not fit into a packet between nodes: a
-/// router may send them by another one at any time, and not everybody hears of the MTU by ICMP.
+/// Clamps the MSS in a local pod's SYN-ACK so that the client's segments fit the GUE tunnel. ECMP
+/// may move the flow to another node at any time, and path MTU discovery is unreliable.
 #[inline(always)]
-pub fn limit<F: Frame>(frame: &mut F, headers: &Headers) {
-    let has_options = usize::from(headers.transport_len) > TCP_LEN;
+pub fn clamp_mss_for_tunnel<F: Frame>(frame: &mut F, headers: &Headers) {
+    let has_options = usize::from(headers.l4_header_len) > TCP_HEADER_LEN;
     if headers.tcp_flags & tcp_flag::SYN == 0 || !has_options {
         return;
     }
-    let segments = SEGMENTS.get(0).copied().unwrap_or_default();
-    let most = segment(segments, headers.tuple.family());
-    if most != 0 {
-        // Without that option, or where it is not the first one, ICMP has to do.
-        let _ = frame.limit(headers.l4(), most);
+    let packed_mss = TUNNEL_MSS.get(0).copied().unwrap_or_default();
+    let max_mss = mss_limit_for_family(packed_mss, headers.tuple.family());
+    if max_mss != 0 {
+        // If the MSS option is missing or is not the first option, path MTU discovery has to handle
+        // it.
+        let _ = frame.clamp_mss(headers.l4_offset(), max_mss);
     }
 }
 
-/// Takes a packet out of the one that a peer has sent it in: the frame is then as one that was handed
-/// over. An error: it is no such packet.
+/// Decapsulates a GUE packet from a known peer, and marks the source MAC address as for a frame
+/// forwarded on-link. Returns an error if the packet is not such a GUE packet.
 #[inline(always)]
-pub fn unwrap<F: Frame>(frame: &mut F) -> Result<(), Verdict> {
+pub fn decap<F: Frame>(frame: &mut F) -> Result<(), Verdict> {
     let ctx = frame.context();
-    let outer = simple::network(ctx).ok_or(Verdict::NotOurs)?;
-    let [ports, _]: [u32; 2] = ctx.view.load(outer.l4).ok_or(Verdict::NotOurs)?;
-    if outer.protocol != Protocol::Udp as u8 || (ports >> 16) as u16 != PORT.word() {
+    let outer = simple::parse_ip_header(ctx).ok_or(Verdict::NotOurs)?;
+    let [ports, _]: [u32; 2] = ctx.view.load(outer.l4_offset).ok_or(Verdict::NotOurs)?;
+    if outer.protocol != Protocol::Udp as u8 || (ports >> 16) as u16 != PORT.network_order() {
         return Err(Verdict::NotOurs);
     }
-    // SAFETY: an entry changes with this node's own address.
-    let own = unsafe { PEERS.get(&outer.src) }.ok_or(Verdict::NotOurs)?;
+    // SAFETY: the entry changes only when this node's address does.
+    let local_addr = unsafe { PEERS.get(&outer.src) }.ok_or(Verdict::NotOurs)?;
     let family = outer.dst.family();
-    let inner: u8 = ctx.view.load(outer.l4 + UDP_LEN).unwrap_or_default();
-    let [version, ..] = ctx.view.load::<[u8; 1]>(ETH_LEN).unwrap_or_default();
-    if own.difference(&outer.dst) != 0 || inner >> 4 != version >> 4 || ctx.rewrites() != Some(true)
+    let inner_first_byte: u8 = ctx
+        .view
+        .load(outer.l4_offset + UDP_HEADER_LEN)
+        .unwrap_or_default();
+    let [version, ..] = ctx.view.load::<[u8; 1]>(ETH_HEADER_LEN).unwrap_or_default();
+    if local_addr.differing_bits(&outer.dst) != 0
+        || inner_first_byte >> 4 != version >> 4
+        || ctx.can_rewrite() != Some(true)
     {
         return Err(Verdict::NotOurs);
     }
-    let (at, (_, to)) = (outer.l4 + UDP_LEN, address_offsets(family));
-    let to = match family {
-        Family::V4 => ctx.view.load(at + to).map(Addr::from_v4_word),
-        Family::V6 => ctx.view.load(at + to).map(Addr::from_words),
+    let (inner_offset, (_, dst_offset)) =
+        (outer.l4_offset + UDP_HEADER_LEN, address_offsets(family));
+    let inner_dst = match family {
+        Family::V4 => ctx
+            .view
+            .load(inner_offset + dst_offset)
+            .map(Addr::from_v4_word),
+        Family::V6 => ctx
+            .view
+            .load(inner_offset + dst_offset)
+            .map(Addr::from_words),
     };
-    // Nothing else gets past routers and firewalls this way.
-    // SAFETY: the value is one word.
-    let usage = to.and_then(|to| unsafe { ADDRESSES.get(&to) });
-    if !usage.is_some_and(|it| it.contains(AddressUse::VIP)) {
+    // Accept only inner packets addressed to a VIP, so that the tunnel cannot carry other traffic
+    // past routers and firewalls.
+    //
+    // SAFETY: the value is one word, so it cannot be torn.
+    let usage = inner_dst.and_then(|dst| unsafe { ADDRESSES.get(&dst) });
+    if !usage.is_some_and(|usage| usage.contains(AddressRoles::VIP)) {
         return Err(Verdict::NotOurs);
     }
-    let [to, from]: [[u8; 6]; 2] = ctx.view.load(0).ok_or(Verdict::NotOurs)?;
-    let returns = returns(Port::from_word(ports as u16));
-    frame.tunnel(family, false)?;
-    frame.store(0, [to, sent_on(from, returns)])?;
-    frame.store(12, ethertype_of(family))
+    let [dst_mac, src_mac]: [[u8; 6]; 2] = ctx.view.load(0).ok_or(Verdict::NotOurs)?;
+    let previous_owner_hops = previous_owner_hops_from_port(Port::from_network_order(ports as u16));
+    frame.adjust_tunnel_room(family, false)?;
+    frame.write_bytes_at(
+        0,
+        [dst_mac, forwarding_source_mac(src_mac, previous_owner_hops)],
+    )?;
+    frame.write_bytes_at(12, ethertype_for(family))
 }

@@ -1,100 +1,124 @@
-//! How frames left a moment ago: what the kernel's routing table has said need not be asked again.
+//! The next-hop cache, which lets the fast path reuse the results of recent FIB lookups.
 
 use aya_ebpf::helpers::generated::bpf_jiffies64;
 use lb_common::{
-    BackendId, ClientHop, Hook, Hop, Mode, device::word, hash, next_hop, tunnel::overhead,
+    BackendId, CachedNextHop, ClientNextHop, Hook, Mode, device::pack_mac, hash, next_hop,
+    tunnel::encap_overhead,
 };
 
 use crate::{
-    forward::fib::{self, Way},
-    maps::{BACKENDS, CLIENT_HOPS, EPOCH, FAST, HOPS, SECRET},
-    packet::{frame::Context, headers::Headers, protocol::ETH_LEN, simple::Plain},
-    support::{block, scratch::Work},
+    forward::fib::{self, FibResult},
+    maps::{BACKEND_NEXT_HOPS, BACKENDS, CLIENT_NEXT_HOPS, FAST, HASH_SECRET, NEXT_HOP_EPOCH},
+    packet::{frame::Context, headers::Headers, protocol::ETH_HEADER_LEN, simple::SimplePacket},
+    support::{block, scratch::Scratch},
 };
 
-/// What a [`Hop`] must have been found under to count now. The kernel's coarsest clock needs no
-/// call; its ticks take 1 to 10 ms, so that one of these lasts for 0.26 to 2.6 s.
+/// Returns the current cache generation. A cached next hop is valid only if it was stored in this
+/// generation.
+///
+/// The generation changes when the agent reports a network change, and every 256 jiffies (0.26 to
+/// 2.6 s, depending on `HZ`). Jiffies are used because reading them needs no helper call.
 #[inline(always)]
-pub fn tag() -> u32 {
-    // SAFETY: a helper without arguments.
+pub fn current_generation() -> u32 {
+    // SAFETY: the helper takes no arguments.
     let jiffies = unsafe { bpf_jiffies64() };
-    let epoch = EPOCH.get(0).copied().unwrap_or_default();
-    next_hop::tag((jiffies >> 8) as u32, epoch)
+    let epoch = NEXT_HOP_EPOCH.get(0).copied().unwrap_or_default();
+    next_hop::cache_generation((jiffies >> 8) as u32, epoch)
 }
 
-/// Notes how a frame has left that went to the backend in [`Work::count`], if that has this
-/// `mode`: by another one it may be reached another way.
+/// Caches the next hop of the backend in [`Scratch::pending_stats`]. Does so only if the backend's
+/// own mode is `mode`, because another mode may use another next hop.
 #[inline(always)]
-pub fn learn(ifindex: u32, mode: Mode, work: &Work) {
-    learn_by(ifindex, mode, work, 0);
+pub fn cache_backend_next_hop(ifindex: u32, mode: Mode, scratch: &Scratch) {
+    cache_next_hop(ifindex, mode, scratch, 0);
 }
 
-/// The same of a packet that has left inside another one.
+/// Caches the next hop of a `dsr` backend that is reached through the GUE tunnel.
 #[inline(always)]
-pub fn learn_tunnel(ifindex: u32, work: &Work) {
-    learn_by(ifindex, Mode::Dsr, work, next_hop::TUNNEL);
+pub fn cache_tunnel_next_hop(ifindex: u32, scratch: &Scratch) {
+    cache_next_hop(ifindex, Mode::Dsr, scratch, next_hop::NEEDS_ENCAP);
 }
 
 #[inline(always)]
-fn learn_by(ifindex: u32, mode: Mode, work: &Work, tunnel: u64) {
-    let backend = work.count.backend.index();
-    let of = BACKENDS.get(backend).map(|it| it.mode());
-    if FAST.load() == 0 || work.fib.ifindex != ifindex || of != Some(mode) {
+fn cache_next_hop(ifindex: u32, mode: Mode, scratch: &Scratch, tunnel_flag: u64) {
+    let backend_index = scratch.pending_stats.backend.index();
+    let backend_mode = BACKENDS.get(backend_index).map(|backend| backend.mode());
+    if FAST.load() == 0 || scratch.fib.ifindex != ifindex || backend_mode != Some(mode) {
         return;
     }
-    // SAFETY: any number is valid.
-    let mtu = u32::from(unsafe { work.fib.__bindgen_anon_1.mtu_result });
-    let room = match tunnel {
+    // SAFETY: any bit pattern is valid for this union field.
+    let mtu = u32::from(unsafe { scratch.fib.__bindgen_anon_1.mtu_result });
+    let inner_mtu = match tunnel_flag {
         0 => mtu,
-        _ => mtu.saturating_sub(overhead(work.hop.family()) as u32),
+        _ => mtu.saturating_sub(encap_overhead(scratch.route_dst.family()) as u32),
     };
-    let (Some(new), Some(hop)) = (
-        Hop::new(
-            word(work.fib.dmac) | tunnel,
+    let (Some(next_hop), Some(entry)) = (
+        CachedNextHop::new(
+            pack_mac(scratch.fib.dmac) | tunnel_flag,
             ifindex,
-            room,
-            work.arrival.tag,
+            inner_mtu,
+            scratch.classification.next_hop_generation,
         ),
-        block::place(&HOPS, backend),
+        block::element_ptr(&BACKEND_NEXT_HOPS, backend_index),
     ) else {
         return;
     };
-    // SAFETY: two aligned words, each stored as a whole; half of a change does not count.
-    unsafe { hop.write_volatile(new) };
+    // SAFETY: the entry is two aligned words, each stored atomically. Readers detect a half-written
+    // entry and ignore it.
+    unsafe { entry.write_volatile(next_hop) };
 }
 
-/// The link address of the way to a backend that was looked up a moment ago.
+/// Returns the cached next-hop MAC address of a backend, if the entry is current, is for this
+/// interface, and the packet fits its MTU.
 #[inline(always)]
-pub fn to_backend(ctx: Context<'_>, packet: &Plain, id: BackendId) -> Option<u64> {
-    let len = (packet.end - ETH_LEN) as u32;
-    block::entry(&HOPS, id.index())?.leads(tag(), ctx.ifindex, len)
+pub fn backend_next_hop_mac(
+    ctx: Context<'_>,
+    packet: &SimplePacket,
+    backend_id: BackendId,
+) -> Option<u64> {
+    let len = (packet.end_offset - ETH_HEADER_LEN) as u32;
+    block::read_element(&BACKEND_NEXT_HOPS, backend_id.index())?.mac_if_valid(
+        current_generation(),
+        ctx.ifindex,
+        len,
+    )
 }
 
-/// The link address of the way that [`Work::to`] takes to a client, by the interface that it came by.
+/// Returns the next-hop MAC address for the reply in [`Scratch::translated`], from the cache or
+/// else from a FIB lookup. Returns `None` unless the reply leaves through its ingress interface.
 #[inline(always)]
-pub fn to_client(ctx: Context<'_>, packet: &Plain, work: &mut Work) -> Option<u64> {
-    let key = next_hop::client_key(&work.to, packet.tos, SECRET.get(0).copied()?);
-    let place = block::place(
-        &CLIENT_HOPS,
-        hash::reduce(key, next_hop::CLIENT_HOPS as u32),
+pub fn client_next_hop_mac(
+    ctx: Context<'_>,
+    packet: &SimplePacket,
+    scratch: &mut Scratch,
+) -> Option<u64> {
+    let key = next_hop::client_route_key(
+        &scratch.translated,
+        packet.tos,
+        HASH_SECRET.get(0).copied()?,
+    );
+    let entry = block::element_ptr(
+        &CLIENT_NEXT_HOPS,
+        hash::reduce_to_range(key, next_hop::CLIENT_CACHE_LEN as u32),
     )?;
-    let (tag, len) = (tag(), packet.end - ETH_LEN);
-    // SAFETY: words of a map value; what they say tells whether they are of one moment.
-    let known = unsafe { place.read_volatile() }.leads(key, tag, ctx.ifindex, len as u32);
-    if known.is_some() {
-        return known;
+    let (generation, len) = (current_generation(), packet.end_offset - ETH_HEADER_LEN);
+    // SAFETY: the pointer is to a map value, and the entry's check word detects a torn read.
+    let cached_mac =
+        unsafe { entry.read_volatile() }.mac_if_valid(key, generation, ctx.ifindex, len as u32);
+    if cached_mac.is_some() {
+        return cached_mac;
     }
-    let headers = Headers::of(Hook::Xdp).ok()?;
+    let headers = Headers::for_hook(Hook::Xdp).ok()?;
     headers.tos = packet.tos;
-    let way = fib::lookup(ctx, headers, work, len as u16).ok()?;
-    if way != Way::Resolved || work.fib.ifindex != ctx.ifindex {
+    let fib_result = fib::lookup_route(ctx, headers, scratch, len as u16).ok()?;
+    if fib_result != FibResult::Resolved || scratch.fib.ifindex != ctx.ifindex {
         return None;
     }
-    // SAFETY: any number is valid.
-    let mtu = u32::from(unsafe { work.fib.__bindgen_anon_1.mtu_result });
-    let to = word(work.fib.dmac);
-    let hop = Hop::new(to, ctx.ifindex, mtu, tag)?;
-    // SAFETY: as above.
-    unsafe { place.write_volatile(ClientHop::new(key, hop)) };
-    Some(to)
+    // SAFETY: any bit pattern is valid for this union field.
+    let mtu = u32::from(unsafe { scratch.fib.__bindgen_anon_1.mtu_result });
+    let mac = pack_mac(scratch.fib.dmac);
+    let next_hop = CachedNextHop::new(mac, ctx.ifindex, mtu, generation)?;
+    // SAFETY: the pointer is to a map value, and readers detect a half-written entry.
+    unsafe { entry.write_volatile(ClientNextHop::new(key, next_hop)) };
+    Some(mac)
 }

@@ -1,119 +1,133 @@
-//! Packets to and from pods of this node that go past its stack: as that has let one of their flow
-//! through a moment ago. Those that open or end a connection never do.
+//! Host bypass: packets to and from local pods skip the host stack if the stack has recently
+//! forwarded a packet of the same flow. Packets with SYN, FIN or RST always go through the stack.
 
 use aya_ebpf::{bindings::__sk_buff, helpers::generated::bpf_redirect_peer};
 use lb_common::{
-    Offload, Tuple,
+    OffloadEntry, Tuple,
     flow::tcp_flag,
     hash,
-    offload::{self, Exit},
+    offload::{self, EgressPath},
 };
 
 use crate::{
     forward::next_hop_cache,
-    maps::{ADMISSIONS, DEVICES, OFFLOAD, OFFLOADS, PODS, SECRET},
-    packet::{frame::Context, headers::Headers, protocol::ETH_LEN, simple::Plain},
+    maps::{BYPASS_REQUESTS, DEVICES, HASH_SECRET, OFFLOAD, OFFLOADS, POD_VETH_COUNT},
+    packet::{frame::Context, headers::Headers, protocol::ETH_HEADER_LEN, simple::SimplePacket},
     support::block,
 };
 
-/// Whether any packet may go past the stack.
+/// Returns whether host bypass is enabled and at least one pod's veth has the programs attached.
 #[inline(always)]
-pub fn is_on() -> bool {
-    OFFLOAD.load() != 0 && PODS.get(0).is_some_and(|it| *it != 0)
+pub fn is_host_bypass_enabled() -> bool {
+    OFFLOAD.load() != 0 && POD_VETH_COUNT.get(0).is_some_and(|count| *count != 0)
 }
 
-/// The key of a flow's packets in one direction, and where their entry stands.
+/// Returns the hash of a tuple and a pointer to its entry in `OFFLOADS`. Each direction of a flow
+/// has its own entry.
 #[inline(always)]
-fn place(tuple: &Tuple) -> Option<(u64, *mut Offload)> {
-    let key = hash::tuple_hash(tuple, SECRET.get(0).copied()?);
-    let index = hash::reduce(key, offload::LEN as u32);
-    Some((key, block::place(&OFFLOADS, index)?))
+fn locate_entry(tuple: &Tuple) -> Option<(u64, *mut OffloadEntry)> {
+    let key = hash::tuple_hash(tuple, HASH_SECRET.get(0).copied()?);
+    let index = hash::reduce_to_range(key, offload::LEN as u32);
+    Some((key, block::element_ptr(&OFFLOADS, index)?))
 }
 
-/// How a packet leaves past the stack, if it may.
+/// Returns the cached interface and MAC addresses for a packet that may bypass the host stack.
 #[inline(always)]
-pub fn exit(ctx: Context<'_>, packet: &Plain) -> Option<Exit> {
-    if !is_on() || packet.turns() {
+pub fn lookup_bypass_next_hop(ctx: Context<'_>, packet: &SimplePacket) -> Option<EgressPath> {
+    if !is_host_bypass_enabled() || packet.changes_tcp_state() {
         return None;
     }
-    let (key, place) = place(&packet.tuple)?;
-    // SAFETY: words of a map value; what they say tells whether they are of one moment.
-    let known = unsafe { place.read_volatile() };
-    known.exit(key, next_hop_cache::tag(), len(ctx, packet))
+    let (key, entry_ptr) = locate_entry(&packet.tuple)?;
+    // SAFETY: the pointer is to a map value, and the entry's check word detects a torn read.
+    let cached = unsafe { entry_ptr.read_volatile() };
+    cached.egress_path_if_valid(
+        key,
+        next_hop_cache::current_generation(),
+        wire_ip_len(ctx, packet),
+    )
 }
 
-/// Bytes behind the link header, of the longest packet that this one leaves as.
+/// Returns the IP length of the packet on the wire. For a GSO packet this is the length of a full
+/// segment.
 #[inline(always)]
-fn len(ctx: Context<'_>, packet: &Plain) -> u32 {
-    // SAFETY: a field of this run's context, which is TC's.
+fn wire_ip_len(ctx: Context<'_>, packet: &SimplePacket) -> u32 {
+    // SAFETY: `raw` is this program's context, which is an `__sk_buff` at TC.
     match unsafe { (*ctx.raw.cast::<__sk_buff>()).gso_size } {
-        0 => (packet.end - ETH_LEN) as u32,
-        segment => (packet.l4 + packet.header - ETH_LEN) as u32 + segment,
+        0 => (packet.end_offset - ETH_HEADER_LEN) as u32,
+        gso_size => (packet.l4_offset + packet.l4_header_len - ETH_HEADER_LEN) as u32 + gso_size,
     }
 }
 
-/// Learns how a packet leaves that the stack has sent: a client's where it goes `to_pod`.
+/// Caches the interface and MAC addresses with which the host stack sent a packet, and asks the
+/// agent to allow the bypass if necessary. `to_pod` is true for a client's packet and false for a
+/// reply.
 #[inline(always)]
-pub fn learn(ctx: Context<'_>, headers: &Headers, to_pod: bool) -> Option<()> {
-    if !is_on() || tcp_flag::turns(headers.tcp_flags) {
+pub fn learn_bypass_next_hop(ctx: Context<'_>, headers: &Headers, to_pod: bool) -> Option<()> {
+    if !is_host_bypass_enabled() || tcp_flag::changes_tcp_state(headers.tcp_flags) {
         return None;
     }
-    let (key, place) = place(&headers.tuple)?;
-    let [to, from] = [0, 6].map(|at| {
-        let [a, b, c] = ctx.view.load::<[u16; 3]>(at)?.map(u16::from_le);
+    let (key, entry_ptr) = locate_entry(&headers.tuple)?;
+    let [dst_mac, src_mac] = [0, 6].map(|offset| {
+        let [a, b, c] = ctx.view.load::<[u16; 3]>(offset)?.map(u16::from_le);
         Some(u64::from(a) | u64::from(b) << 16 | u64::from(c) << 32)
     });
-    let seen = Exit {
+    let observed = EgressPath {
         ifindex: ctx.ifindex,
-        to: to?,
-        from: from?,
-        len: ctx.packet_len(headers),
+        dst_mac: dst_mac?,
+        src_mac: src_mac?,
+        len: ctx.wire_ip_len(headers),
     };
-    // SAFETY: as above.
-    let known = unsafe { place.read_volatile() };
-    let learned = known.learn(key, next_hop_cache::tag(), &seen, !headers.is_tcp());
-    if let Some(entry) = learned.entry {
-        // SAFETY: as above.
-        unsafe { place.write_volatile(entry) };
+    // SAFETY: the pointer is to a map value, and the entry's check word detects a torn read.
+    let cached = unsafe { entry_ptr.read_volatile() };
+    let learned = cached.learn_egress_path(
+        key,
+        next_hop_cache::current_generation(),
+        &observed,
+        !headers.is_tcp(),
+    );
+    if let Some(entry) = learned.new_entry {
+        // SAFETY: the pointer is to a map value, and readers detect a half-written entry.
+        unsafe { entry_ptr.write_volatile(entry) };
     }
-    if learned.asks {
+    if learned.request_approval {
         let client = match to_pod {
             true => headers.tuple,
             false => headers.tuple.reversed(),
         };
-        // Without room it asks again in the next tick.
-        let _ = ADMISSIONS.output(client, 0);
+        // If the ring buffer is full, the request is repeated in the next tick.
+        let _ = BYPASS_REQUESTS.output(client, 0);
     }
     Some(())
 }
 
-/// Forgets what was known of an earlier connection: of one that begins nobody knows yet whether it may.
+/// Clears the bypass entry left by an earlier connection when a SYN reuses its tuple. The new
+/// connection has not been allowed to bypass the stack yet.
 #[inline(always)]
-pub fn forget(packet: &Plain) {
-    if !is_on() || packet.flags & tcp_flag::SYN == 0 {
+pub fn clear_bypass_entry_on_syn(packet: &SimplePacket) {
+    if !is_host_bypass_enabled() || packet.tcp_flags & tcp_flag::SYN == 0 {
         return;
     }
-    if let Some((key, place)) = place(&packet.tuple) {
-        // SAFETY: as above.
-        if unsafe { place.read_volatile() }.is_of(key) {
-            // SAFETY: as above.
-            unsafe { place.write_volatile(Offload::default()) };
+    if let Some((key, entry_ptr)) = locate_entry(&packet.tuple) {
+        // SAFETY: the pointer is to a map value, and the entry's check word detects a torn read.
+        if unsafe { entry_ptr.read_volatile() }.belongs_to_flow(key) {
+            // SAFETY: the pointer is to a map value, and readers detect a half-written entry.
+            unsafe { entry_ptr.write_volatile(OffloadEntry::default()) };
         }
     }
 }
 
-/// Whether a packet came in by an interface that Naru is attached to.
+/// Returns whether the packet entered the node through an interface that Naru is attached to.
 #[inline(always)]
-pub fn is_from_outside(ctx: Context<'_>) -> bool {
-    // SAFETY: a field of this run's context, which is TC's.
+pub fn is_from_attached_interface(ctx: Context<'_>) -> bool {
+    // SAFETY: `raw` is this program's context, which is an `__sk_buff` at TC.
     let ifindex = unsafe { (*ctx.raw.cast::<__sk_buff>()).ingress_ifindex };
-    // SAFETY: nothing of it is read.
+    // SAFETY: the value is not read.
     unsafe { DEVICES.get(ifindex) }.is_some()
 }
 
-/// Sends the frame to the pod behind an interface; gives the action.
+/// Redirects the frame to the pod side of the veth pair `ifindex`, and returns the TC action.
 #[inline(always)]
-pub fn deliver(ifindex: u32) -> i32 {
-    // SAFETY: a helper on plain numbers.
+pub fn redirect_to_veth_peer(ifindex: u32) -> i32 {
+    // SAFETY: the helper takes only integers.
     unsafe { bpf_redirect_peer(ifindex, 0) as i32 }
 }

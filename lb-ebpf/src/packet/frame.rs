@@ -1,263 +1,290 @@
-//! What a hook must offer: XDP and TC differ in how they change and send a packet,
-//! and in nothing else.
+//! The interface that hides the differences between XDP and TC, which lie only in how a packet is
+//! modified and sent.
 
 use core::ffi::c_void;
 
 use aya_ebpf::{EbpfContext, bindings::__sk_buff, helpers::generated::bpf_xdp_get_buff_len};
 use lb_common::{
     Family, Hook, Tuple, Verdict,
-    checksum::{self, Delta},
+    checksum::{self, ChecksumDelta},
 };
 
 use crate::packet::{
-    headers::{Fragment, Headers},
-    protocol::{ETH_LEN, IPV4_LEN, IPV4_TTL, IPV6_HOPS, TTL, sum, transport_checksum},
-    view::{View, Wire},
+    headers::{FragmentKind, Headers},
+    protocol::{
+        DEFAULT_TTL, ETH_HEADER_LEN, IPV4_HEADER_LEN, IPV4_TTL_OFFSET, IPV6_HOP_LIMIT_OFFSET,
+        checksum_offset_in_l4_header, sum_header_words,
+    },
+    view::{PacketView, WireValue},
 };
 
-/// The facts of a program run that the shared stages need.
+/// The packet data and metadata that the stages shared by XDP and TC need.
 #[derive(Clone, Copy)]
 pub struct Context<'a> {
-    /// The context as helpers take it.
+    /// The raw `xdp_md` or `__sk_buff` pointer, as passed to BPF helpers.
     pub raw: *mut c_void,
-    /// Index of the interface that the packet came in by (TC egress: leaves by).
+    /// Index of the ingress interface, or of the egress interface at TC egress.
     pub ifindex: u32,
-    /// Which hook runs.
+    /// The hook at which the program is running.
     pub hook: Hook,
-    /// The packet's bytes.
-    pub view: View<'a>,
-    /// TC only: the stack found the frame to be addressed to this host.
-    pub host_frame: bool,
-    /// Bytes before the network header, VLAN tags left out: 0 at TC egress of an interface without link
-    /// headers.
-    pub link_len: usize,
+    /// Bounds-checked access to the packet's bytes.
+    pub view: PacketView<'a>,
+    /// Whether the frame is addressed to this host (`PACKET_HOST`). Always false at XDP.
+    pub addressed_to_host: bool,
+    /// Length of the link header in bytes, excluding VLAN tags. It is 0 at TC egress of an L3
+    /// interface.
+    pub link_header_len: usize,
 }
 
-/// A note from one TC program to the next, in a high bit of the packet's `tc_index`. Netfilter and
-/// routing rules ignore that field, and Cilium uses its low bits.
+/// A flag passed from one TC program to the next in a high bit of the packet's `tc_index`.
+/// Netfilter and routing rules ignore that field, and Cilium uses its low bits.
 #[derive(Clone, Copy)]
-pub enum Tag {
-    /// The packet is Naru's own, or TC egress of an upper device has tracked it.
-    Inspected = 1 << 15,
-    /// TC ingress of a lower device has restored the port of a host flow.
-    Restored = 1 << 14,
+pub enum TcIndexFlag {
+    /// Skip host flow tracking: Naru itself sent the packet, or TC egress of an upper device has
+    /// already tracked it.
+    SkipHostTracking = 1 << 15,
+    /// TC ingress of a lower device has restored the original port of a host flow.
+    HostPortRestored = 1 << 14,
 }
 
-/// A packet at a hook.
+/// A packet at an XDP or TC hook, with the operations to modify and send it.
 pub trait Frame {
-    /// Which hook.
+    /// The hook at which this type of frame is processed.
     const HOOK: Hook;
-    /// The action that leaves the packet to the stack.
+    /// The return code that passes the packet on to the network stack.
     const PASS: i32;
-    /// The action that drops it.
+    /// The return code that drops the packet.
     const DROP: i32;
 
-    /// The context for log lines.
-    fn logger(&self) -> &impl EbpfContext;
+    /// Returns the program context that the `aya-log` macros need.
+    fn log_context(&self) -> &impl EbpfContext;
 
-    /// Facts and bytes; ends with the next change of the frame.
+    /// Returns the packet's data and metadata. The result is valid until the frame is next
+    /// modified.
     fn context(&self) -> Context<'_>;
 
-    /// Writes `value` in memory order at `offset`, where a checksum written as well makes
-    /// up for it, or into a frame that is made anew.
-    fn store<T: Wire>(&mut self, offset: usize, value: T) -> Result<(), Verdict>;
+    /// Writes `value` at `offset` without byte swapping, and without updating `skb->csum`. Use it
+    /// if a checksum field written as well compensates for the change, or if the packet is built
+    /// from scratch.
+    fn write_bytes_at<T: WireValue>(&mut self, offset: usize, value: T) -> Result<(), Verdict>;
 
-    /// The same for bytes that no checksum of the IP or transport header makes up for.
-    fn overwrite<T: Wire>(&mut self, offset: usize, value: T) -> Result<(), Verdict>;
+    /// Writes `value` at `offset` and, at TC, updates `skb->csum`. Use it if no IP or transport
+    /// checksum compensates for the change.
+    fn write_and_update_skb_csum<T: WireValue>(
+        &mut self,
+        offset: usize,
+        value: T,
+    ) -> Result<(), Verdict>;
 
-    /// Adds `head` bytes in front, then cuts or pads the frame to `len` bytes.
-    fn reshape(&mut self, head: usize, len: usize) -> Result<(), Verdict>;
+    /// Prepends `headroom` bytes, then truncates or pads the frame to `len` bytes.
+    fn resize(&mut self, headroom: usize, len: usize) -> Result<(), Verdict>;
 
-    /// Has the TCP header at `l4` ask for segments of `most` bytes where it asks for longer ones. XDP sees
-    /// no such: only pods of this node answer for a frontend.
+    /// Lowers the MSS option of the TCP header at offset `l4` to `max_mss` if it is larger. Does
+    /// nothing at XDP, which never sees a local pod's SYN-ACK.
     #[inline(always)]
-    fn limit(&mut self, _l4: usize, _most: u32) -> Result<(), Verdict> {
+    fn clamp_mss(&mut self, _l4: usize, _max_mss: u32) -> Result<(), Verdict> {
         Ok(())
     }
 
-    /// Leaves only the first `len` bytes behind an IPv4 header without options, or only those after them;
-    /// where there is to be a second half, the frame comes in once more. The header is to be
-    /// written anew.
+    /// Cuts an IPv4 packet without options down to one of two fragments: the first `len` payload
+    /// bytes, or the rest if `is_second` is set. For the first fragment, a clone of the frame is
+    /// re-injected at ingress to become the second. The caller must rewrite the IP header.
     #[inline(always)]
-    fn halve(&mut self, _len: usize, _second: bool) -> Result<(), Verdict> {
+    fn cut_to_fragment(&mut self, _len: usize, _is_second: bool) -> Result<(), Verdict> {
         Err(Verdict::EmitFailed)
     }
 
-    /// Makes room behind the link header for the headers that put the packet into one of the same
-    /// family, or takes as much away; the link header is to be written anew.
-    fn tunnel(&mut self, family: Family, wraps: bool) -> Result<(), Verdict>;
+    /// Inserts space for the outer IP and UDP headers after the link header, or removes it if
+    /// `is_encap` is false. The caller must rewrite the link header.
+    fn adjust_tunnel_room(&mut self, family: Family, is_encap: bool) -> Result<(), Verdict>;
 
-    /// Writes a network header without options around `len` bytes.
+    /// Writes an IPv4 or IPv6 header without options at `offset`, for a payload of `len` bytes.
     #[inline(always)]
-    fn network(
+    fn write_ip_header(
         &mut self,
-        at: usize,
+        offset: usize,
         tuple: &Tuple,
         protocol: u8,
         len: usize,
     ) -> Result<(), Verdict> {
         match tuple.family() {
             Family::V4 => {
-                let [high, low] = ((IPV4_LEN + len) as u16).to_be_bytes();
+                let [high, low] = ((IPV4_HEADER_LEN + len) as u16).to_be_bytes();
                 let mut words = [
                     u32::from_ne_bytes([0x45, 0, high, low]),
                     u32::from_ne_bytes([0, 0, 0x40, 0]),
-                    u32::from_ne_bytes([TTL, protocol, 0, 0]),
+                    u32::from_ne_bytes([DEFAULT_TTL, protocol, 0, 0]),
                     tuple.src.v4_word(),
                     tuple.dst.v4_word(),
                 ];
-                let [a, b] = checksum::finish(sum(&words)).to_ne_bytes();
-                words[2] = u32::from_ne_bytes([TTL, protocol, a, b]);
-                self.store(at, words)
+                let [a, b] = checksum::checksum_from_sum(sum_header_words(&words)).to_ne_bytes();
+                words[2] = u32::from_ne_bytes([DEFAULT_TTL, protocol, a, b]);
+                self.write_bytes_at(offset, words)
             }
             Family::V6 => {
                 let [high, low] = (len as u16).to_be_bytes();
                 let first = u32::from_ne_bytes([0x60, 0, 0, 0]);
-                let second = u32::from_ne_bytes([high, low, protocol, TTL]);
-                self.store(at, [first, second])?;
-                self.store(at + 8, tuple.src.words())?;
-                self.store(at + 24, tuple.dst.words())
+                let second = u32::from_ne_bytes([high, low, protocol, DEFAULT_TTL]);
+                self.write_bytes_at(offset, [first, second])?;
+                self.write_bytes_at(offset + 8, tuple.src.words())?;
+                self.write_bytes_at(offset + 24, tuple.dst.words())
             }
         }
     }
 
-    /// Rewrites addresses and ports from `headers.tuple` to `to`, checksums included,
-    /// and counts the TTL down where `hop` says so.
-    fn rewrite(&mut self, headers: &mut Headers, to: &Tuple, hop: bool) -> Result<(), Verdict>;
+    /// Rewrites addresses and ports from `headers.tuple` to `to`, updates the checksums, and
+    /// decrements the TTL if requested.
+    fn rewrite_tuple(
+        &mut self,
+        headers: &mut Headers,
+        to: &Tuple,
+        decrement_ttl: bool,
+    ) -> Result<(), Verdict>;
 
-    /// Counts the TTL down, which was this.
+    /// Decrements the TTL or hop limit from `old_ttl`, and updates the IPv4 header checksum.
     #[inline(always)]
-    fn hop(&mut self, family: Family, before: u8) -> Result<(), Verdict> {
-        let ttl = before - 1;
+    fn decrement_ttl(&mut self, family: Family, old_ttl: u8) -> Result<(), Verdict> {
+        let ttl = old_ttl - 1;
         if family == Family::V6 {
-            return self.overwrite(ETH_LEN + IPV6_HOPS, ttl);
+            return self.write_and_update_skb_csum(ETH_HEADER_LEN + IPV6_HOP_LIMIT_OFFSET, ttl);
         }
-        let at = ETH_LEN + IPV4_TTL;
-        let word: u32 = self.context().view.load(at).ok_or(Verdict::EmitFailed)?;
+        let offset = ETH_HEADER_LEN + IPV4_TTL_OFFSET;
+        let word: u32 = self
+            .context()
+            .view
+            .load(offset)
+            .ok_or(Verdict::EmitFailed)?;
         let [_, protocol, low, high] = word.to_ne_bytes();
-        let [before, after] = [before, ttl].map(|ttl| u16::from_ne_bytes([ttl, protocol]));
-        let change = Delta::NONE.word16(before, after);
-        let [low, high] = change.apply(u16::from_ne_bytes([low, high])).to_ne_bytes();
-        self.store(at, u32::from_ne_bytes([ttl, protocol, low, high]))
+        let [before, after] = [old_ttl, ttl].map(|ttl| u16::from_ne_bytes([ttl, protocol]));
+        let delta = ChecksumDelta::NONE.replace_u16(before, after);
+        let [low, high] = delta.apply(u16::from_ne_bytes([low, high])).to_ne_bytes();
+        self.write_bytes_at(offset, u32::from_ne_bytes([ttl, protocol, low, high]))
     }
 
-    /// Takes off the VLAN tags of a frame that leaves by another device than it came by.
-    fn untag(&mut self, headers: &Headers) -> Result<(), Verdict>;
+    /// Removes the VLAN tags from a frame that is about to be forwarded through another device.
+    fn pop_vlan_tags(&mut self, headers: &Headers) -> Result<(), Verdict>;
 
-    /// Sends the rewritten packet out by the interface `egress`, to the link addresses
-    /// `link` (destination, source) where the hook writes them itself; gives the action.
-    fn send(&mut self, egress: u32, link: [[u8; 6]; 2]) -> Result<i32, Verdict>;
+    /// Sends the packet out of interface `egress` and returns the action. XDP writes `macs`
+    /// (destination, source) into the frame; TC lets the kernel resolve the neighbour.
+    fn send_to_next_hop(&mut self, egress: u32, macs: [[u8; 6]; 2]) -> Result<i32, Verdict>;
 
-    /// Sends the packet as it is to the link addresses `link` (destination, source) by the
-    /// interface `egress`; gives the action.
-    fn hand_over(&mut self, egress: u32, link: &[[u8; 6]; 2]) -> Result<i32, Verdict>;
+    /// Sends the packet out of interface `egress` with exactly the given `macs` (destination,
+    /// source), and returns the action.
+    fn send_with_macs(&mut self, egress: u32, macs: &[[u8; 6]; 2]) -> Result<i32, Verdict>;
 
-    /// Sends the frame out by the interface it came in by, link header as it stands.
+    /// Sends the frame back out of its ingress interface without changing its link header, and
+    /// returns the action.
     fn send_back(&mut self) -> i32;
 }
 
 // === impl Context ===
 
 impl Context<'_> {
-    /// The EtherType of what has no link header.
+    /// Returns the EtherType from `skb->protocol`, for a packet that has no link header. TC only.
     #[inline(always)]
-    pub fn protocol(&self) -> u16 {
-        // SAFETY: a field of this run's context, which is TC's.
+    pub fn skb_ethertype(&self) -> u16 {
+        // SAFETY: `raw` is this program's context, which is an `__sk_buff` at TC.
         unsafe { (*self.raw.cast::<__sk_buff>()).protocol as u16 }
     }
 
-    /// Whether it came in without a link header, in whose place zeros stand.
+    /// Returns whether the packet arrived on an L3 interface, which shows in an all-zero
+    /// placeholder for its destination MAC address.
     #[inline(always)]
-    pub fn came_bare(&self) -> bool {
+    pub fn is_from_l3_device(&self) -> bool {
         self.hook == Hook::TcIngress && self.view.load::<[u16; 3]>(0) == Some([0; 3])
     }
 
-    /// Bytes of the frame, also those that are not in its linear part.
+    /// Returns the total length of the frame in bytes, including data outside its linear part.
     #[inline(always)]
     pub fn frame_len(&self) -> usize {
         match self.hook {
-            // SAFETY: a helper on this run's context.
+            // SAFETY: `raw` is this program's context, which is an `xdp_md` at XDP.
             Hook::Xdp => unsafe { bpf_xdp_get_buff_len(self.raw.cast()) as usize },
-            // SAFETY: a field of this run's context.
+            // SAFETY: `raw` is this program's context, which is an `__sk_buff` at TC.
             Hook::TcIngress | Hook::TcEgress => unsafe {
                 (*self.raw.cast::<__sk_buff>()).len as usize
             },
         }
     }
 
-    /// Length of the packets that this one leaves as, network header included: the stack
-    /// puts several together (GRO), which the device parts again. 0 where that cannot be
-    /// known, which the kernel takes for a packet that fits.
+    /// Returns the IP length of the packet on the wire. For a GRO or GSO packet this is the length
+    /// of one segment. Returns 0 if the length is unknown, which the kernel's MTU check accepts.
     #[inline(always)]
-    pub fn packet_len(&self, headers: &Headers) -> u32 {
+    pub fn wire_ip_len(&self, headers: &Headers) -> u32 {
         if self.hook == Hook::Xdp {
             return headers.ip_len;
         }
-        // SAFETY: a field of this run's context.
-        let segment = unsafe { (*self.raw.cast::<__sk_buff>()).gso_size };
-        if segment == 0 {
+        // SAFETY: `raw` is this program's context, which is an `__sk_buff` at TC.
+        let gso_size = unsafe { (*self.raw.cast::<__sk_buff>()).gso_size };
+        if gso_size == 0 {
             return headers.ip_len;
         }
-        if segment == BY_FRAGS {
+        if gso_size == GSO_BY_FRAGS {
             return 0;
         }
-        (headers.l4() - headers.l3()) as u32 + u32::from(headers.transport_len) + segment
+        (headers.l4_offset() - headers.l3_offset()) as u32
+            + u32::from(headers.l4_header_len)
+            + gso_size
     }
 }
 
 impl Context<'_> {
-    /// Returns whether the packet has a tag. At XDP none has.
+    /// Returns whether a flag is set in the packet's `tc_index`. Always false at XDP.
     #[inline(always)]
-    pub fn has_tag(&self, tag: Tag) -> bool {
-        // SAFETY: a field of this run's context.
-        let tags =
+    pub fn has_flag(&self, flag: TcIndexFlag) -> bool {
+        // SAFETY: the closure is called only at TC, where `raw` is an `__sk_buff`.
+        let flags =
             || unsafe { (&raw const (*self.raw.cast::<__sk_buff>()).tc_index).read_volatile() };
-        self.hook != Hook::Xdp && tags() & tag as u32 != 0
+        self.hook != Hook::Xdp && flags() & flag as u32 != 0
     }
 
-    /// Tags a packet at TC, and removes the other tag.
+    /// Sets a flag in the packet's `tc_index` and clears Naru's other flag. Does nothing at XDP.
     #[inline(always)]
-    pub fn set_tag(&self, tag: Tag) {
-        self.change_tags(Tag::Inspected as u32 | Tag::Restored as u32, tag as u32);
+    pub fn set_flag(&self, flag: TcIndexFlag) {
+        self.update_tc_index(
+            TcIndexFlag::SkipHostTracking as u32 | TcIndexFlag::HostPortRestored as u32,
+            flag as u32,
+        );
     }
 
-    /// Removes a tag from a packet at TC.
+    /// Clears a flag in the packet's `tc_index`. Does nothing at XDP.
     #[inline(always)]
-    pub fn clear_tag(&self, tag: Tag) {
-        self.change_tags(tag as u32, 0);
+    pub fn clear_flag(&self, flag: TcIndexFlag) {
+        self.update_tc_index(flag as u32, 0);
     }
 
     #[inline(always)]
-    fn change_tags(&self, cleared: u32, set: u32) {
+    fn update_tc_index(&self, clear_mask: u32, set_mask: u32) {
         if self.hook != Hook::Xdp {
-            // SAFETY: a field of this run's context. Volatile, as the kernel allows no narrower access.
+            // SAFETY: `raw` is an `__sk_buff` at TC. The access is volatile because the kernel
+            // allows only full-width access to this field.
             unsafe {
-                let tags = &raw mut (*self.raw.cast::<__sk_buff>()).tc_index;
-                tags.write_volatile(tags.read_volatile() & !cleared | set);
+                let flags = &raw mut (*self.raw.cast::<__sk_buff>()).tc_index;
+                flags.write_volatile(flags.read_volatile() & !clear_mask | set_mask);
             }
         }
     }
 
-    /// Whether it is one packet, at TC.
+    /// Returns whether the program runs at TC and the packet is not a GSO or GRO aggregate.
     #[inline(always)]
-    pub fn is_single(&self) -> bool {
-        // SAFETY: a field of this run's context.
+    pub fn is_non_gso_skb(&self) -> bool {
+        // SAFETY: `raw` is read only at TC, where it is an `__sk_buff`.
         self.hook != Hook::Xdp && unsafe { (*self.raw.cast::<__sk_buff>()).gso_size } == 0
     }
 }
 
-/// `GSO_BY_FRAGS`, in place of a size: each packet has its own, as SCTP's do.
-const BY_FRAGS: u32 = 0xffff;
+/// The special `gso_size` value which means that each segment has its own size, as with SCTP.
+const GSO_BY_FRAGS: u32 = 0xffff;
 
-/// Offset of the transport checksum of a packet, if it has one.
+/// Returns the offset of the TCP or UDP checksum field in the frame, or `None` for other protocols.
 #[inline(always)]
-pub fn checksum_at(headers: &Headers) -> Option<usize> {
-    let offset = transport_checksum(headers.tuple.protocol)?;
-    Some(headers.l4() + offset)
+pub fn l4_checksum_offset(headers: &Headers) -> Option<usize> {
+    let offset = checksum_offset_in_l4_header(headers.tuple.protocol)?;
+    Some(headers.l4_offset() + offset)
 }
 
-/// Whether the packet has its transport header in it.
+/// Returns whether the packet contains its transport header, which non-first fragments do not.
 #[inline(always)]
-pub fn has_transport(headers: &Headers) -> bool {
-    headers.fragment != Fragment::Later
+pub fn has_transport_header(headers: &Headers) -> bool {
+    headers.fragment != FragmentKind::Later
 }

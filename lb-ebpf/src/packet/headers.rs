@@ -1,86 +1,91 @@
-//! What a packet's headers say: written by the parser, read by everything after it.
+//! The parsed headers of the current packet. The parser writes them, and all later stages read
+//! them.
 
 use aya_ebpf::{btf_maps::PerCpuArray, macros::btf_map};
 use lb_common::{Addr, Hook, Port, Protocol, Tuple, Verdict, flow::tcp_flag};
 
-use crate::packet::{protocol::ETH_LEN, view};
+use crate::packet::{protocol::ETH_HEADER_LEN, view};
 
-/// What precedes the payload.
+/// The parsed network and transport headers of the current packet.
 ///
-/// It stands in scratch memory, of which the verifier knows nothing: however a packet's
-/// headers were found, the paths go on from here as one. Offsets are bounded anew
-/// wherever they are read.
+/// The struct lives in a per-CPU map, whose contents the verifier does not track. All parser paths
+/// therefore merge into one verifier state afterwards. In exchange, offsets must be bounded again
+/// each time they are read.
 #[repr(C)]
 pub struct Headers {
-    /// Addresses, ports and protocol; ports are 0 where `payload` is not
-    /// [`Payload::Ports`], and in later fragments.
+    /// The packet's 5-tuple. The parser leaves the ports 0 in non-first fragments, and if `payload`
+    /// is not [`PayloadKind::Ports`].
     pub tuple: Tuple,
-    /// Of an ICMP error: the packet that it is about, as it quotes it.
-    pub quoted: Tuple,
-    l3: u32,
-    l4: u32,
-    quoted_l3: u32,
-    quoted_l4: u32,
-    /// Length of network header and payload.
+    /// For an ICMP error, the 5-tuple of the quoted (original) packet.
+    pub quoted_tuple: Tuple,
+    l3_offset: u32,
+    l4_offset: u32,
+    quoted_l3_offset: u32,
+    quoted_l4_offset: u32,
+    /// Total length of the IP packet in bytes, including its header.
     pub ip_len: u32,
-    /// What all fragments of one packet have in common, beside addresses and protocol.
+    /// The IP identification field, which all fragments of one packet share.
     pub fragment_id: u32,
-    /// Length of the transport header: 20 to 60 for TCP, 8 for UDP.
-    pub transport_len: u8,
-    /// TTL or hop limit.
+    /// Length of the transport header in bytes: 20 to 60 for TCP, 8 for UDP, 12 for SCTP.
+    pub l4_header_len: u8,
+    /// The IPv4 TTL or IPv6 hop limit.
     pub ttl: u8,
-    /// Type of service or traffic class.
+    /// The IPv4 type of service or IPv6 traffic class.
     pub tos: u8,
-    /// TCP flags, see [`lb_common::flow::tcp_flag`]; 0 for others.
+    /// The flags byte of the TCP header, or 0 for other protocols.
     pub tcp_flags: u8,
-    /// What follows the network header.
-    pub payload: Payload,
-    /// Whether the packet is a part of one.
-    pub fragment: Fragment,
-    /// Whether routers must not cut it.
-    pub whole: bool,
-    pad: u8,
-    /// Room for what [`crate::packet::frame::Frame::rewrite`] makes of some of them.
-    pub words: [u32; NETWORK + TRANSPORT],
+    /// The kind of payload that follows the IP header.
+    pub payload: PayloadKind,
+    /// Whether the packet is unfragmented, a first fragment or a later fragment.
+    pub fragment: FragmentKind,
+    /// Whether routers must not fragment the packet: the DF bit for IPv4, and always true for IPv6.
+    pub dont_fragment: bool,
+    padding: u8,
+    /// A buffer in which TC assembles the rewritten IP and transport headers before storing them in
+    /// the packet.
+    pub rewrite_buffer: [u32; L3_WORDS + L4_WORDS],
 }
 
-/// Words of a network header that may be rewritten, to its last fixed one: all but the first of
-/// IPv6's.
-pub const NETWORK: usize = 9;
-/// Words of a transport header that may be: all of TCP's without options.
-pub const TRANSPORT: usize = 5;
+/// Number of 32-bit words of an IP header that a rewrite can cover: the whole IPv6 header except
+/// its first word.
+pub const L3_WORDS: usize = 9;
+/// Number of 32-bit words of a transport header that a rewrite can cover: a TCP header without
+/// options.
+pub const L4_WORDS: usize = 5;
 
-/// What follows the network header. Zero is one of them, as in memory never written.
+/// The kind of payload that follows the IP header. Zero must be a valid value, because map memory
+/// starts out zeroed.
 #[repr(u8)]
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Payload {
-    /// A protocol that is not balanced.
+pub enum PayloadKind {
+    /// A protocol that Naru does not load-balance.
     Other = 0,
-    /// TCP, UDP or SCTP, with ports.
+    /// A TCP, UDP or SCTP packet, which has ports.
     Ports = 1,
     /// An ICMP or ICMPv6 echo request.
-    Echo = 2,
-    /// An ICMP or ICMPv6 error about a packet with ports.
-    Error = 3,
-    /// Neighbour discovery (RFC 4861): the host's own business, but for claimed addresses.
-    Neighbour = 4,
-    /// A TCP header whose length cannot be.
+    EchoRequest = 2,
+    /// An ICMP or ICMPv6 error that quotes a TCP, UDP or SCTP packet.
+    IcmpError = 3,
+    /// A neighbour discovery message (RFC 4861). It is left to the host unless it solicits a
+    /// claimed address.
+    NeighbourDiscovery = 4,
+    /// A TCP header with an invalid data offset.
     BadTcp = 5,
-    /// A UDP length that cannot be.
+    /// A UDP header with an invalid length field.
     BadUdp = 6,
-    /// The packet ends within its transport header.
-    Short = 7,
+    /// The packet is truncated within its transport header.
+    Truncated = 7,
 }
 
-/// Whether a packet is a part of one.
+/// The position of a packet within a fragmented IP datagram.
 #[repr(u8)]
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Fragment {
-    /// It is not.
-    No = 0,
-    /// It is the part with the transport header.
+pub enum FragmentKind {
+    /// The packet is not a fragment.
+    Unfragmented = 0,
+    /// The first fragment, which carries the transport header.
     First = 1,
-    /// It is another part.
+    /// A non-first fragment, which has no transport header.
     Later = 2,
 }
 
@@ -88,109 +93,115 @@ pub enum Fragment {
 static HEADERS: PerCpuArray<Headers, { Hook::ALL.len() }> = PerCpuArray::new();
 
 impl Headers {
-    /// The scratch memory of `hook` on this CPU; its contents are of an earlier packet.
+    /// Returns this CPU's header storage for `hook`. Until the parser has run, it holds the
+    /// previous packet's headers.
     #[inline(always)]
-    pub fn of(hook: Hook) -> Result<&'static mut Self, Verdict> {
+    pub fn for_hook(hook: Hook) -> Result<&'static mut Self, Verdict> {
         let headers = HEADERS
             .get_ptr_mut(hook as u32)
             .ok_or(Verdict::EmitFailed)?;
-        // SAFETY: this CPU's copy, taken once a run, and runs of one hook do not nest. It
-        // holds what an earlier run wrote, or zeros, which are valid for every field.
+        // SAFETY: the value is per-CPU and borrowed once at a time, and programs of one hook do not
+        // nest. It holds zeros or values from an earlier run, both of which are valid for every
+        // field.
         Ok(unsafe { &mut *headers })
     }
 
-    /// The same headers, of which the compiler knows no more than the verifier.
+    /// Returns `self` through a compiler barrier, so that the compiler reloads the fields and
+    /// assumes no more about them than the verifier does.
     #[inline(always)]
-    pub fn sealed(&mut self) -> &mut Self {
-        view::sealed(self)
+    pub fn with_barrier(&mut self) -> &mut Self {
+        view::compiler_barrier(self)
     }
 
-    /// Begins anew for a packet with a network header at `l3` and a payload at `l4`.
+    /// Resets the struct for a new packet whose IP header is at offset `l3` and whose transport
+    /// header is at offset `l4`.
     #[inline(always)]
-    pub fn begin(&mut self, src: Addr, dst: Addr, protocol: u8, l3: usize, l4: usize) {
+    pub fn reset(&mut self, src: Addr, dst: Addr, protocol: u8, l3: usize, l4: usize) {
         self.tuple = Tuple::new(src, Port::default(), dst, Port::default(), protocol);
-        self.l3 = l3 as u32;
-        self.l4 = l4 as u32;
-        self.transport_len = 0;
+        self.l3_offset = l3 as u32;
+        self.l4_offset = l4 as u32;
+        self.l4_header_len = 0;
         self.tcp_flags = 0;
-        self.payload = Payload::Other;
-        self.fragment = Fragment::No;
+        self.payload = PayloadKind::Other;
+        self.fragment = FragmentKind::Unfragmented;
         self.fragment_id = 0;
     }
 
-    /// Records the packet that an ICMP error quotes, its headers at these offsets.
+    /// Marks the packet as an ICMP error, and stores the tuple and header offsets of the packet
+    /// that it quotes.
     #[inline(always)]
-    pub fn quote(&mut self, tuple: Tuple, l3: usize, l4: usize) {
-        self.quoted = tuple;
-        self.quoted_l3 = l3 as u32;
-        self.quoted_l4 = l4 as u32;
-        self.payload = Payload::Error;
+    pub fn set_quoted_packet(&mut self, tuple: Tuple, l3: usize, l4: usize) {
+        self.quoted_tuple = tuple;
+        self.quoted_l3_offset = l3 as u32;
+        self.quoted_l4_offset = l4 as u32;
+        self.payload = PayloadKind::IcmpError;
     }
 
-    /// Offset of the network header: the length of the link header, tags included.
+    /// Returns the offset of the IP header, which is the length of the link header including VLAN
+    /// tags.
     #[inline(always)]
-    pub const fn l3(&self) -> usize {
-        (self.l3 & 0x1f) as usize
+    pub const fn l3_offset(&self) -> usize {
+        (self.l3_offset & 0x1f) as usize
     }
 
-    /// Offset of the transport header.
+    /// Returns the offset of the transport header from the start of the frame.
     #[inline(always)]
-    pub const fn l4(&self) -> usize {
-        (self.l4 & 0x1ff) as usize
+    pub const fn l4_offset(&self) -> usize {
+        (self.l4_offset & 0x1ff) as usize
     }
 
-    /// Offset of the quoted packet's network header.
+    /// Returns the offset of the IP header of the packet quoted in an ICMP error.
     #[inline(always)]
-    pub const fn quoted_l3(&self) -> usize {
-        (self.quoted_l3 & 0x1ff) as usize
+    pub const fn quoted_l3_offset(&self) -> usize {
+        (self.quoted_l3_offset & 0x1ff) as usize
     }
 
-    /// Offset of the quoted packet's transport header.
+    /// Returns the offset of the transport header of the packet quoted in an ICMP error.
     #[inline(always)]
-    pub const fn quoted_l4(&self) -> usize {
-        (self.quoted_l4 & 0x3ff) as usize
+    pub const fn quoted_l4_offset(&self) -> usize {
+        (self.quoted_l4_offset & 0x3ff) as usize
     }
 
-    /// Offset of the end of the packet, padding of the frame left out.
+    /// Returns the offset at which the IP packet ends, excluding any Ethernet padding.
     #[inline(always)]
-    pub const fn end(&self) -> usize {
-        self.l3() + self.ip_len as usize
+    pub const fn end_offset(&self) -> usize {
+        self.l3_offset() + self.ip_len as usize
     }
 
-    /// Whether the frame has a VLAN tag.
+    /// Returns whether the frame has a VLAN tag.
     #[inline(always)]
-    pub const fn is_tagged(&self) -> bool {
-        self.l3() != ETH_LEN
+    pub const fn has_vlan_tag(&self) -> bool {
+        self.l3_offset() != ETH_HEADER_LEN
     }
 
-    /// Whether the packet is TCP.
+    /// Returns whether the packet's protocol is TCP.
     #[inline(always)]
     pub const fn is_tcp(&self) -> bool {
         self.tuple.protocol == Protocol::Tcp as u8
     }
 
-    /// Whether the packet opens a connection (SYN without ACK).
+    /// Returns whether the packet opens a TCP connection (SYN without ACK).
     #[inline(always)]
-    pub const fn opens(&self) -> bool {
+    pub const fn is_initial_syn(&self) -> bool {
         self.tcp_flags & (tcp_flag::SYN | tcp_flag::ACK) == tcp_flag::SYN
     }
 
-    /// Bytes of the frame as the counters count them, without padding.
+    /// Returns the frame length in bytes for the counters, excluding any Ethernet padding.
     #[inline(always)]
     pub const fn frame_len(&self) -> u64 {
-        self.end() as u64
+        self.end_offset() as u64
     }
 
-    /// The key under which fragments of one packet find each other: a tuple with the
+    /// Returns the `FRAGMENTS` key that all fragments of one packet share: the 5-tuple with the IP
     /// identification in place of the ports.
     #[inline(always)]
     pub const fn fragment_key(&self) -> Tuple {
         let id = self.fragment_id;
         Tuple::new(
             self.tuple.src,
-            Port::from_word(id as u16),
+            Port::from_network_order(id as u16),
             self.tuple.dst,
-            Port::from_word((id >> 16) as u16),
+            Port::from_network_order((id >> 16) as u16),
             self.tuple.protocol,
         )
     }

@@ -1,56 +1,57 @@
-//! What the standards lay down: lengths, offsets and numbers of headers, and which addresses may be
-//! answered.
+//! Protocol constants and helpers: header lengths, field offsets, protocol numbers, checksum sums
+//! and address checks.
 
 use lb_common::{Addr, Family, Protocol, Tuple};
 
 /// Length of an Ethernet header.
-pub const ETH_LEN: usize = 14;
+pub const ETH_HEADER_LEN: usize = 14;
 /// Length of an IPv4 header without options.
-pub const IPV4_LEN: usize = 20;
-/// Length of an IPv6 header without extensions.
-pub const IPV6_LEN: usize = 40;
-/// Length of a network header without options.
+pub const IPV4_HEADER_LEN: usize = 20;
+/// Length of an IPv6 header without extension headers.
+pub const IPV6_HEADER_LEN: usize = 40;
+/// Returns the length of an IPv4 or IPv6 header without options or extension headers.
 #[inline(always)]
-pub const fn network_len(family: Family) -> usize {
+pub const fn ip_header_len(family: Family) -> usize {
     match family {
-        Family::V4 => IPV4_LEN,
-        Family::V6 => IPV6_LEN,
+        Family::V4 => IPV4_HEADER_LEN,
+        Family::V6 => IPV6_HEADER_LEN,
     }
 }
 
 /// Length of a TCP header without options.
-pub const TCP_LEN: usize = 20;
+pub const TCP_HEADER_LEN: usize = 20;
 /// Length of a UDP header.
-pub const UDP_LEN: usize = 8;
+pub const UDP_HEADER_LEN: usize = 8;
 /// Length of SCTP's common header.
-pub const SCTP_LEN: usize = 12;
+pub const SCTP_HEADER_LEN: usize = 12;
 /// Length of an ICMP header.
-pub const ICMP_LEN: usize = 8;
+pub const ICMP_HEADER_LEN: usize = 8;
 
 pub const ETHERTYPE_IPV4: u16 = 0x0800_u16.to_be();
 pub const ETHERTYPE_IPV6: u16 = 0x86dd_u16.to_be();
 
-/// More fragments follow (RFC 791), native word.
-pub const MORE_V4: u16 = 0x2000_u16.to_be();
-/// Where in the whole packet a fragment lies, native word.
-pub const OFFSET_V4: u16 = 0x1fff_u16.to_be();
-/// The same two in IPv6's fragment header (RFC 8200 section 4.5).
-pub const MORE_V6: u16 = 0x0001_u16.to_be();
-/// See [`MORE_V6`].
-pub const OFFSET_V6: u16 = 0xfff8_u16.to_be();
+/// The IPv4 More Fragments flag (RFC 791), in network byte order.
+pub const IPV4_MORE_FRAGMENTS: u16 = 0x2000_u16.to_be();
+/// Mask of the IPv4 fragment offset field, in network byte order.
+pub const IPV4_FRAGMENT_OFFSET_MASK: u16 = 0x1fff_u16.to_be();
+/// The More Fragments flag of the IPv6 fragment header (RFC 8200 section 4.5), in network byte
+/// order.
+pub const IPV6_MORE_FRAGMENTS: u16 = 0x0001_u16.to_be();
+/// Mask of the fragment offset field in the IPv6 fragment header, in network byte order.
+pub const IPV6_FRAGMENT_OFFSET_MASK: u16 = 0xfff8_u16.to_be();
 
 /// Offset of the checksum field in an IPv4 header.
-pub const IPV4_CHECKSUM: usize = 10;
-/// Offset of the TTL, followed by the protocol, in an IPv4 header.
-pub const IPV4_TTL: usize = 8;
+pub const IPV4_CHECKSUM_OFFSET: usize = 10;
+/// Offset of the TTL field in an IPv4 header. The protocol field follows it.
+pub const IPV4_TTL_OFFSET: usize = 8;
 /// Offset of the hop limit in an IPv6 header.
-pub const IPV6_HOPS: usize = 7;
+pub const IPV6_HOP_LIMIT_OFFSET: usize = 7;
 
 /// Offset of the checksum field in a TCP header.
-pub const TCP_CHECKSUM: usize = 16;
+pub const TCP_CHECKSUM_OFFSET: usize = 16;
 
-/// TTL of what the program itself originates.
-pub const TTL: u8 = 64;
+/// The TTL or hop limit of packets that the program generates.
+pub const DEFAULT_TTL: u8 = 64;
 
 /// Protocol number of ICMP.
 pub const ICMP: u8 = 1;
@@ -58,32 +59,32 @@ pub const ICMP: u8 = 1;
 pub const ICMPV6: u8 = 58;
 
 /// IPv6 next-header numbers of extension headers.
-pub mod next {
+pub mod next_header {
     pub const HOP_BY_HOP: u8 = 0;
     pub const ROUTING: u8 = 43;
     pub const FRAGMENT: u8 = 44;
     pub const DESTINATION: u8 = 60;
 }
 
-/// The family's EtherType, native word.
+/// Returns the EtherType of an address family, in network byte order.
 #[inline(always)]
-pub const fn ethertype_of(family: Family) -> u16 {
+pub const fn ethertype_for(family: Family) -> u16 {
     match family {
         Family::V4 => ETHERTYPE_IPV4,
         Family::V6 => ETHERTYPE_IPV6,
     }
 }
 
-/// The family's control protocol.
+/// Returns the IP protocol number of ICMP or ICMPv6, depending on the address family.
 #[inline(always)]
-pub const fn icmp_of(family: Family) -> u8 {
+pub const fn icmp_protocol_for(family: Family) -> u8 {
     match family {
         Family::V4 => ICMP,
         Family::V6 => ICMPV6,
     }
 }
 
-/// Offsets of source and destination address in the network header.
+/// Returns the offsets of the source and destination addresses within the IP header.
 #[inline(always)]
 pub const fn address_offsets(family: Family) -> (usize, usize) {
     match family {
@@ -92,12 +93,13 @@ pub const fn address_offsets(family: Family) -> (usize, usize) {
     }
 }
 
-/// Offset of the checksum field in a transport header that covers addresses and ports;
-/// SCTP's does not cover the addresses, and its ports stay as they are.
+/// Returns the offset of the checksum field within a TCP or UDP header. Returns `None` for SCTP,
+/// whose checksum needs no update: it does not cover the addresses, and SCTP ports are never
+/// translated.
 #[inline(always)]
-pub const fn transport_checksum(protocol: u8) -> Option<usize> {
+pub const fn checksum_offset_in_l4_header(protocol: u8) -> Option<usize> {
     if protocol == Protocol::Tcp as u8 {
-        Some(TCP_CHECKSUM)
+        Some(TCP_CHECKSUM_OFFSET)
     } else if protocol == Protocol::Udp as u8 {
         Some(6)
     } else {
@@ -105,7 +107,8 @@ pub const fn transport_checksum(protocol: u8) -> Option<usize> {
     }
 }
 
-/// Whether an answer may be sent there: not multicast, broadcast, class E or "this host".
+/// Returns whether a response may be sent to this address. Multicast, broadcast, class E, loopback
+/// and unspecified addresses are excluded.
 #[inline(always)]
 pub fn is_unicast(addr: &Addr) -> bool {
     match addr.family() {
@@ -116,25 +119,27 @@ pub fn is_unicast(addr: &Addr) -> bool {
         Family::V6 => {
             let words = addr.words();
             let [first, ..] = words[0].to_ne_bytes();
-            // Neither multicast, nor :: or ::1.
+            // Exclude multicast, `::` and `::1`.
             first != 0xff && words[0] | words[1] | words[2] != 0
         }
     }
 }
 
-/// Sum of the words of a header.
+/// Returns the unfolded checksum sum of a 20-byte header.
 #[inline(always)]
-pub fn sum(words: &[u32; 5]) -> u64 {
+pub fn sum_header_words(words: &[u32; 5]) -> u64 {
     words.iter().map(|&word| u64::from(word)).sum()
 }
 
-/// Sum of the pseudo-header (RFC 9293 section 3.1, RFC 8200 section 8.1). The prefix of
-/// mapped addresses adds 2 × 0xffff: nothing, in one's complement.
+/// Returns the unfolded checksum sum of the pseudo-header (RFC 9293 section 3.1, RFC 8200 section
+/// 8.1). It also works for IPv4, because the prefixes of the two IPv4-mapped addresses add 2 ×
+/// 0xffff, which is zero in one's complement.
 #[inline(always)]
-pub fn pseudo(tuple: &Tuple, protocol: u8, len: usize) -> u64 {
-    let words = |addr: &Addr| -> u64 { addr.words().iter().map(|&word| u64::from(word)).sum() };
-    words(&tuple.src)
-        + words(&tuple.dst)
+pub fn pseudo_header_sum(tuple: &Tuple, protocol: u8, len: usize) -> u64 {
+    let sum_address =
+        |addr: &Addr| -> u64 { addr.words().iter().map(|&word| u64::from(word)).sum() };
+    sum_address(&tuple.src)
+        + sum_address(&tuple.dst)
         + u64::from(u16::from_ne_bytes([0, protocol]))
         + u64::from((len as u16).to_be())
 }

@@ -1,73 +1,82 @@
-//! Plain packets: TCP and UDP in whole, behind headers without options, in frames without tags.
-//! Where everything stands in them is known beforehand.
+//! The fast path's parser and rewriter for simple packets: unfragmented TCP or UDP without VLAN
+//! tags, IP options or extension headers. All header offsets in such packets are fixed.
 
-use lb_common::{Addr, Backend, Family, Port, Protocol, Tuple, checksum::Delta, flow::tcp_flag};
+use lb_common::{
+    Addr, Backend, Family, Port, Protocol, Tuple, checksum::ChecksumDelta, flow::tcp_flag,
+};
 
 use crate::packet::{
     frame::Context,
     headers::Headers,
     protocol::{
-        ETH_LEN, ETHERTYPE_IPV4, ETHERTYPE_IPV6, IPV4_CHECKSUM, IPV4_LEN, IPV4_TTL, IPV6_HOPS,
-        IPV6_LEN, MORE_V4, OFFSET_V4, TCP_LEN, UDP_LEN, address_offsets, transport_checksum,
+        ETH_HEADER_LEN, ETHERTYPE_IPV4, ETHERTYPE_IPV6, IPV4_CHECKSUM_OFFSET,
+        IPV4_FRAGMENT_OFFSET_MASK, IPV4_HEADER_LEN, IPV4_MORE_FRAGMENTS, IPV4_TTL_OFFSET,
+        IPV6_HEADER_LEN, IPV6_HOP_LIMIT_OFFSET, TCP_HEADER_LEN, UDP_HEADER_LEN, address_offsets,
+        checksum_offset_in_l4_header,
     },
-    view::View,
+    view::PacketView,
 };
 
-/// What a plain network header says: no options, no fragment, in a frame without tags.
-pub struct Network {
+/// The parsed IP header of an unfragmented packet without VLAN tags, IP options or extension
+/// headers.
+pub struct SimpleIpHeader {
     pub src: Addr,
     pub dst: Addr,
     pub protocol: u8,
     pub ttl: u8,
-    /// Type of service; 0 for IPv6, whose traffic class no route asks for.
+    /// The IPv4 type of service. It is 0 for IPv6, whose traffic class is not used in route
+    /// lookups.
     pub tos: u8,
-    /// Offset of the transport header.
-    pub l4: usize,
-    /// Offset of the packet's end.
-    pub end: usize,
+    /// Offset of the transport header from the start of the frame.
+    pub l4_offset: usize,
+    /// Offset at which the IP packet ends, from the start of the frame.
+    pub end_offset: usize,
 }
 
-/// What follows it, if that is TCP or UDP.
-pub struct Plain {
+/// The parsed headers of an unfragmented TCP or UDP packet without VLAN tags, IP options or
+/// extension headers.
+pub struct SimplePacket {
     pub tuple: Tuple,
     pub ttl: u8,
     pub tos: u8,
-    /// Offset of the transport header.
-    pub l4: usize,
-    /// Length of the transport header.
-    pub header: usize,
-    /// Offset of the packet's end.
-    pub end: usize,
-    /// TCP flags; 0 for UDP.
-    pub flags: u8,
+    /// Offset of the transport header from the start of the frame.
+    pub l4_offset: usize,
+    /// Length of the TCP or UDP header in bytes.
+    pub l4_header_len: usize,
+    /// Offset at which the IP packet ends, from the start of the frame.
+    pub end_offset: usize,
+    /// The flags byte of the TCP header, or 0 for UDP.
+    pub tcp_flags: u8,
 }
 
-/// Reads a plain network header. Of ICMP nothing is plain: errors are about other packets.
+/// Parses the IP header of a simple TCP or UDP packet. Returns `None` for any other packet,
+/// including all ICMP, because an ICMP error must be classified by the packet that it quotes.
 #[inline(always)]
-pub fn network(ctx: Context<'_>) -> Option<Network> {
+pub fn parse_ip_header(ctx: Context<'_>) -> Option<SimpleIpHeader> {
     let view = ctx.view;
     let network = match view.load::<u16>(12)? {
         ETHERTYPE_IPV4 => {
-            let words: [u32; 5] = view.load(ETH_LEN)?;
+            let words: [u32; 5] = view.load(ETH_HEADER_LEN)?;
             let [version, tos, high, low] = words[0].to_ne_bytes();
             let [_, _, fragment_high, fragment_low] = words[1].to_ne_bytes();
             let [ttl, protocol, ..] = words[2].to_ne_bytes();
-            let part = u16::from_ne_bytes([fragment_high, fragment_low]) & (MORE_V4 | OFFSET_V4);
-            if version != 0x45 || part != 0 {
+            let fragment_bits = u16::from_ne_bytes([fragment_high, fragment_low])
+                & (IPV4_MORE_FRAGMENTS | IPV4_FRAGMENT_OFFSET_MASK);
+            if version != 0x45 || fragment_bits != 0 {
                 return None;
             }
-            Network {
+            SimpleIpHeader {
                 src: Addr::from_v4_word(words[3]),
                 dst: Addr::from_v4_word(words[4]),
                 protocol,
                 ttl,
                 tos,
-                l4: ETH_LEN + IPV4_LEN,
-                end: ETH_LEN + usize::from(u16::from_be_bytes([high, low])),
+                l4_offset: ETH_HEADER_LEN + IPV4_HEADER_LEN,
+                end_offset: ETH_HEADER_LEN + usize::from(u16::from_be_bytes([high, low])),
             }
         }
         ETHERTYPE_IPV6 => {
-            let words: [u32; 10] = view.load(ETH_LEN)?;
+            let words: [u32; 10] = view.load(ETH_HEADER_LEN)?;
             let [version, ..] = words[0].to_ne_bytes();
             let [high, low, protocol, ttl] = words[1].to_ne_bytes();
             let src = Addr::from_words([words[2], words[3], words[4], words[5]]);
@@ -75,54 +84,60 @@ pub fn network(ctx: Context<'_>) -> Option<Network> {
             if version >> 4 != 6 || src.family() == Family::V4 || dst.family() == Family::V4 {
                 return None;
             }
-            let l4 = ETH_LEN + IPV6_LEN;
+            let l4 = ETH_HEADER_LEN + IPV6_HEADER_LEN;
             let end = l4 + usize::from(u16::from_be_bytes([high, low]));
-            Network {
+            SimpleIpHeader {
                 src,
                 dst,
                 protocol,
                 ttl,
                 tos: 0,
-                l4,
-                end,
+                l4_offset: l4,
+                end_offset: end,
             }
         }
         _ => return None,
     };
-    let plain = network.protocol == Protocol::Tcp as u8 || network.protocol == Protocol::Udp as u8;
-    let whole = view.len() >= network.end || ctx.frame_len() >= network.end;
-    (plain && whole && network.l4 <= network.end).then_some(network)
+    let is_tcp_or_udp =
+        network.protocol == Protocol::Tcp as u8 || network.protocol == Protocol::Udp as u8;
+    let is_complete = view.len() >= network.end_offset || ctx.frame_len() >= network.end_offset;
+    (is_tcp_or_udp && is_complete && network.l4_offset <= network.end_offset).then_some(network)
 }
 
-/// Reads the ports and flags of a whole TCP or UDP header.
+/// Parses the ports and flags of a TCP or UDP header. Returns `None` if the header is truncated or
+/// its length is invalid.
 #[inline(always)]
-pub fn transport(view: View<'_>, network: &Network) -> Option<Plain> {
-    let Network { l4, end, .. } = *network;
-    let (ports, flags, len, header): (u32, u8, usize, usize);
+pub fn parse_l4_header(view: PacketView<'_>, network: &SimpleIpHeader) -> Option<SimplePacket> {
+    let SimpleIpHeader {
+        l4_offset,
+        end_offset,
+        ..
+    } = *network;
+    let (ports, tcp_flags, len, l4_header_len): (u32, u8, usize, usize);
     if network.protocol == Protocol::Tcp as u8 {
-        let words: [u32; 5] = view.load(l4)?;
+        let words: [u32; 5] = view.load(l4_offset)?;
         let [offset, bits, ..] = words[3].to_ne_bytes();
-        (ports, flags, len) = (words[0], bits, usize::from(offset >> 4) * 4);
-        header = len;
-        if len < TCP_LEN {
+        (ports, tcp_flags, len) = (words[0], bits, usize::from(offset >> 4) * 4);
+        l4_header_len = len;
+        if len < TCP_HEADER_LEN {
             return None;
         }
     } else {
-        let words: [u32; 2] = view.load(l4)?;
+        let words: [u32; 2] = view.load(l4_offset)?;
         let [high, low, ..] = words[1].to_ne_bytes();
-        (ports, flags, len) = (words[0], 0, usize::from(u16::from_be_bytes([high, low])));
-        header = UDP_LEN;
-        if len < UDP_LEN {
+        (ports, tcp_flags, len) = (words[0], 0, usize::from(u16::from_be_bytes([high, low])));
+        l4_header_len = UDP_HEADER_LEN;
+        if len < UDP_HEADER_LEN {
             return None;
         }
     }
-    if l4 + len > end {
+    if l4_offset + len > end_offset {
         return None;
     }
     let [a, b, c, d] = ports.to_ne_bytes();
-    let src_port = Port::from_word(u16::from_ne_bytes([a, b]));
-    let dst_port = Port::from_word(u16::from_ne_bytes([c, d]));
-    Some(Plain {
+    let src_port = Port::from_network_order(u16::from_ne_bytes([a, b]));
+    let dst_port = Port::from_network_order(u16::from_ne_bytes([c, d]));
+    Some(SimplePacket {
         tuple: Tuple::new(
             network.src,
             src_port,
@@ -132,115 +147,139 @@ pub fn transport(view: View<'_>, network: &Network) -> Option<Plain> {
         ),
         ttl: network.ttl,
         tos: network.tos,
-        l4,
-        header,
-        end,
-        flags,
+        l4_offset,
+        l4_header_len,
+        end_offset,
+        tcp_flags,
     })
 }
 
-impl Plain {
-    /// Whether it opens a connection (SYN without ACK).
+impl SimplePacket {
+    /// Returns whether the packet opens a TCP connection (SYN without ACK).
     #[inline(always)]
-    pub const fn opens(&self) -> bool {
-        self.flags & (tcp_flag::SYN | tcp_flag::ACK) == tcp_flag::SYN
+    pub const fn is_initial_syn(&self) -> bool {
+        self.tcp_flags & (tcp_flag::SYN | tcp_flag::ACK) == tcp_flag::SYN
     }
 
-    /// Whether it may change what its flow is.
+    /// Returns whether the packet has SYN, FIN or RST set, and so may change the state of its flow.
     #[inline(always)]
-    pub const fn turns(&self) -> bool {
-        tcp_flag::turns(self.flags)
+    pub const fn changes_tcp_state(&self) -> bool {
+        tcp_flag::changes_tcp_state(self.tcp_flags)
     }
 
-    /// Whether it is TCP, as opposed to UDP.
+    /// Returns whether the packet is TCP rather than UDP.
     #[inline(always)]
     pub const fn is_tcp(&self) -> bool {
         self.tuple.protocol == Protocol::Tcp as u8
     }
 
-    /// Writes down what is known of it.
+    /// Copies the parsed fields into `headers`, for code that is shared with the slow path.
     #[inline(always)]
-    pub fn describe(&self, headers: &mut Headers) {
+    pub fn copy_to_headers(&self, headers: &mut Headers) {
         let tuple = &self.tuple;
-        headers.begin(tuple.src, tuple.dst, tuple.protocol, ETH_LEN, self.l4);
+        headers.reset(
+            tuple.src,
+            tuple.dst,
+            tuple.protocol,
+            ETH_HEADER_LEN,
+            self.l4_offset,
+        );
         headers.tuple = self.tuple;
         headers.ttl = self.ttl;
-        headers.tcp_flags = self.flags;
-        headers.ip_len = (self.end - ETH_LEN) as u32;
-        headers.transport_len = self.header as u8;
+        headers.tcp_flags = self.tcp_flags;
+        headers.ip_len = (self.end_offset - ETH_HEADER_LEN) as u32;
+        headers.l4_header_len = self.l4_header_len as u8;
     }
 
-    /// Rewrites it to a backend, from this port of its client's.
+    /// Rewrites the destination to a local backend and the source port to `client_port`, and
+    /// updates the checksums. Returns false if the frame is too short.
     #[inline(always)]
     #[must_use]
-    pub fn redirect(&self, view: View<'_>, port: Port, backend: &Backend) -> bool {
+    pub fn rewrite_to_local_backend(
+        &self,
+        view: PacketView<'_>,
+        client_port: Port,
+        backend: &Backend,
+    ) -> bool {
         let tuple = &self.tuple;
-        let addresses = Delta::NONE.addr(&tuple.dst, &backend.addr);
+        let address_delta = ChecksumDelta::NONE.replace_addr(&tuple.dst, &backend.addr);
         let (_, dst) = address_offsets(tuple.family());
-        let ports = addresses
-            .port(tuple.src_port, port)
-            .port(tuple.dst_port, backend.port);
-        let mut written = self.sums(view, ports);
+        let tuple_delta = address_delta
+            .replace_port(tuple.src_port, client_port)
+            .replace_port(tuple.dst_port, backend.port);
+        let mut written = self.update_l4_checksum(view, tuple_delta);
         match tuple.family() {
             Family::V4 => {
-                written &= self.header(view, addresses);
-                written &= view.store(ETH_LEN + dst, backend.addr.v4_word());
+                written &= self.update_ipv4_checksum(view, address_delta);
+                written &= view.store(ETH_HEADER_LEN + dst, backend.addr.v4_word());
             }
-            Family::V6 => written &= view.store(ETH_LEN + dst, backend.addr.words()),
+            Family::V6 => written &= view.store(ETH_HEADER_LEN + dst, backend.addr.words()),
         }
-        written & view.store(self.l4, [port.word(), backend.port.word()])
+        written
+            & view.store(
+                self.l4_offset,
+                [client_port.network_order(), backend.port.network_order()],
+            )
     }
 
-    /// Rewrites it to `to`, on its next hop.
+    /// Rewrites addresses and ports to the tuple `to`, decrements the TTL, and updates the
+    /// checksums. Returns false if the frame is too short.
     #[inline(always)]
     #[must_use]
-    pub fn send(&self, view: View<'_>, to: &Tuple) -> bool {
+    pub fn rewrite_and_decrement_ttl(&self, view: PacketView<'_>, to: &Tuple) -> bool {
         let from = &self.tuple;
-        let addresses = Delta::NONE
-            .addr(&from.src, &to.src)
-            .addr(&from.dst, &to.dst);
-        let ports = addresses
-            .port(from.src_port, to.src_port)
-            .port(from.dst_port, to.dst_port);
+        let address_delta = ChecksumDelta::NONE
+            .replace_addr(&from.src, &to.src)
+            .replace_addr(&from.dst, &to.dst);
+        let tuple_delta = address_delta
+            .replace_port(from.src_port, to.src_port)
+            .replace_port(from.dst_port, to.dst_port);
         let (src, _) = address_offsets(from.family());
-        let mut written = self.sums(view, ports);
+        let mut written = self.update_l4_checksum(view, tuple_delta);
         match from.family() {
             Family::V4 => {
                 let old = u16::from_ne_bytes([self.ttl, from.protocol]);
                 let new = u16::from_ne_bytes([self.ttl.wrapping_sub(1), from.protocol]);
-                written &= self.header(view, addresses.word16(old, new));
-                written &= view.store(ETH_LEN + IPV4_TTL, new);
+                written &= self.update_ipv4_checksum(view, address_delta.replace_u16(old, new));
+                written &= view.store(ETH_HEADER_LEN + IPV4_TTL_OFFSET, new);
                 let words = [to.src.v4_word(), to.dst.v4_word()];
-                written &= view.store(ETH_LEN + src, words);
+                written &= view.store(ETH_HEADER_LEN + src, words);
             }
             Family::V6 => {
-                written &= view.store(ETH_LEN + IPV6_HOPS, self.ttl.wrapping_sub(1));
+                written &= view.store(
+                    ETH_HEADER_LEN + IPV6_HOP_LIMIT_OFFSET,
+                    self.ttl.wrapping_sub(1),
+                );
                 let ([a, b, c, d], [e, f, g, h]) = (to.src.words(), to.dst.words());
-                written &= view.store(ETH_LEN + src, [a, b, c, d, e, f, g, h]);
+                written &= view.store(ETH_HEADER_LEN + src, [a, b, c, d, e, f, g, h]);
             }
         }
-        written & view.store(self.l4, [to.src_port.word(), to.dst_port.word()])
+        written
+            & view.store(
+                self.l4_offset,
+                [to.src_port.network_order(), to.dst_port.network_order()],
+            )
     }
 
-    /// Brings the checksum of an IPv4 header in line with a change.
+    /// Applies an incremental update to the IPv4 header checksum.
     #[inline(always)]
-    fn header(&self, view: View<'_>, change: Delta) -> bool {
-        let at = ETH_LEN + IPV4_CHECKSUM;
-        let sum = view.load(at).map(|sum| change.apply(sum));
-        sum.is_some_and(|sum| view.store(at, sum))
+    fn update_ipv4_checksum(&self, view: PacketView<'_>, delta: ChecksumDelta) -> bool {
+        let checksum_offset = ETH_HEADER_LEN + IPV4_CHECKSUM_OFFSET;
+        let sum = view.load(checksum_offset).map(|sum| delta.apply(sum));
+        sum.is_some_and(|sum| view.store(checksum_offset, sum))
     }
 
-    /// The same of the transport header's.
+    /// Applies an incremental update to the TCP or UDP checksum.
     #[inline(always)]
-    fn sums(&self, view: View<'_>, change: Delta) -> bool {
-        let Some(offset) = transport_checksum(self.tuple.protocol) else {
+    fn update_l4_checksum(&self, view: PacketView<'_>, delta: ChecksumDelta) -> bool {
+        let Some(offset) = checksum_offset_in_l4_header(self.tuple.protocol) else {
             return true;
         };
-        let at = self.l4 + offset;
-        let sum = view.load(at).map(|sum| match self.is_tcp() {
-            true => change.apply(sum),
-            false => change.apply_udp(sum),
+        let checksum_offset = self.l4_offset + offset;
+        let sum = view.load(checksum_offset).map(|sum| match self.is_tcp() {
+            true => delta.apply(sum),
+            false => delta.apply_udp(sum),
         });
-        sum.is_some_and(|sum| view.store(at, sum))
+        sum.is_some_and(|sum| view.store(checksum_offset, sum))
     }
 }

@@ -1,5 +1,5 @@
-//! Frames at TC: bytes are changed by the kernel's helpers, and checksums by what they tell of
-//! them: a packet's may be still to be completed (CHECKSUM_PARTIAL).
+//! Packet operations at TC. Bytes and checksums are changed through kernel helpers, because the
+//! device may still have to complete a packet's checksum (`CHECKSUM_PARTIAL`).
 
 use aya_ebpf::{
     EbpfContext,
@@ -15,190 +15,212 @@ use aya_ebpf::{
     },
     programs::TcContext,
 };
-use lb_common::{Family, Hook, Tuple, Verdict, checksum::Delta, tunnel};
+use lb_common::{Family, Hook, Tuple, Verdict, checksum::ChecksumDelta, tunnel};
 
 use crate::packet::{
-    frame::{Context, Frame, Tag, checksum_at, has_transport},
-    headers::{Headers, NETWORK},
-    protocol::{ETH_LEN, IPV4_LEN, IPV4_TTL, TCP_CHECKSUM, TCP_LEN, UDP_LEN},
-    view::{View, Wire},
+    frame::{Context, Frame, TcIndexFlag, has_transport_header, l4_checksum_offset},
+    headers::{Headers, L3_WORDS},
+    protocol::{
+        ETH_HEADER_LEN, IPV4_HEADER_LEN, IPV4_TTL_OFFSET, TCP_CHECKSUM_OFFSET, TCP_HEADER_LEN,
+        UDP_HEADER_LEN,
+    },
+    view::{PacketView, WireValue},
 };
 
 /// `PACKET_HOST`: the frame is addressed to this host.
 const PACKET_HOST: u32 = 0;
-/// Bytes that must be linear for the headers to be read: link, IPv6 with some extensions,
-/// and an ICMP error with the headers that it quotes. Longer ones are in there anyway, or
-/// found truncated.
-const HEADERS: u32 = 14 + 4 + 40 + 64 + 8 + 40 + 20;
+/// Number of bytes to pull into the linear area for parsing. Covers a link header, IPv6 with some
+/// extension headers, and an ICMP error with its quoted headers. Longer headers are either linear
+/// already or are treated as truncated.
+const PULL_LEN: u32 = 14 + 4 + 40 + 64 + 8 + 40 + 20;
 
-/// A frame at TC ingress or, with `EGRESS`, at TC egress.
+/// A packet at TC ingress, or at TC egress if `EGRESS` is true.
 pub struct TcFrame<const EGRESS: bool> {
     ctx: TcContext,
-    link_len: usize,
+    link_header_len: usize,
 }
 
 impl<const EGRESS: bool> TcFrame<EGRESS> {
-    /// The frame of this program run, its headers in the linear part.
+    /// Wraps the TC context and pulls the packet's headers into the linear area.
     #[inline(always)]
-    pub fn new(ctx: TcContext) -> Self {
-        let mut frame = Self::again(ctx);
-        frame.pull();
+    pub fn with_linear_headers(ctx: TcContext) -> Self {
+        let mut frame = Self::from_ethernet(ctx);
+        frame.pull_headers();
         frame
     }
 
-    /// Has the headers in the linear part. Mostly they are there, and what the short way does not find
-    /// there need not be moved for it: that would copy the headers of what a socket sends.
+    /// Pulls the packet's headers into the linear area if they are not there already. The fast path
+    /// does not call this, because it would copy the headers of locally sent packets.
     ///
-    /// Of several packets put together the headers are there already, since whoever parts
-    /// them reads them there. Others must not be moved there: the kernel may have them in a
-    /// list, each with its length, and panics where one has changed (`skb_segment`, seen
-    /// with SCTP and Linux 6.1).
+    /// GSO packets are skipped. Their headers are already linear, because segmentation reads them
+    /// there. Pulling more could change a length in their fragment list and panic the kernel (in
+    /// `skb_segment`, seen with SCTP on Linux 6.1).
     #[inline(always)]
-    pub fn pull(&mut self) {
+    pub fn pull_headers(&mut self) {
         let ctx = &self.ctx;
-        // SAFETY: a field of this run's context.
-        let whole = unsafe { (*self.raw()).gso_size } == 0;
-        let wanted = HEADERS.min(ctx.len());
-        if whole && ctx.data_end() - ctx.data() < wanted as usize {
-            // SAFETY: a helper on this run's context; nothing was read from it yet. On
-            // failure the parser finds the frame truncated.
-            let _ = unsafe { bpf_skb_pull_data(self.raw(), wanted) };
+        // SAFETY: the pointer is this program's context.
+        let is_non_gso = unsafe { (*self.skb_ptr()).gso_size } == 0;
+        let pull_len = PULL_LEN.min(ctx.len());
+        if is_non_gso && ctx.data_end() - ctx.data() < pull_len as usize {
+            // SAFETY: the helper gets this program's context, and no packet view is alive. If it
+            // fails, the parser reports the frame as truncated.
+            let _ = unsafe { bpf_skb_pull_data(self.skb_ptr(), pull_len) };
         }
     }
 
-    /// The same at an interface whose packets have no link header. What comes in gets an empty one, so
-    /// that it may leave by another interface; the kernel takes it off where the packet stays.
+    /// Wraps a packet on an L3 interface, which has no link header. At ingress, prepends a zeroed
+    /// Ethernet header so that the packet can be redirected to another interface. The kernel
+    /// removes that header if the packet stays on this host.
     #[inline(always)]
-    pub fn bare(ctx: TcContext) -> Self {
+    pub fn from_l3_device(ctx: TcContext) -> Self {
         if EGRESS {
             return Self {
-                link_len: 0,
-                ..Self::new(ctx)
+                link_header_len: 0,
+                ..Self::with_linear_headers(ctx)
             };
         }
-        // SAFETY: a helper and a field of this run's context. Without the header, the parser finds no
-        // packet.
+        // SAFETY: the pointer is this program's context. If the header cannot be added, the parser
+        // rejects the packet.
         let protocol = unsafe {
             let skb: *mut __sk_buff = ctx.as_ptr().cast();
-            let _ = bpf_skb_change_head(skb, ETH_LEN as u32, 0);
+            let _ = bpf_skb_change_head(skb, ETH_HEADER_LEN as u32, 0);
             (*skb).protocol as u16
         };
-        let mut frame = Self::new(ctx);
-        let _ = frame.write(12, &protocol, 0);
+        let mut frame = Self::with_linear_headers(ctx);
+        let _ = frame.store_value(12, &protocol, 0);
         frame
     }
 
-    /// The frame of a run whose headers are there already.
+    /// Wraps a packet that has an Ethernet header, without pulling any data into the linear area.
     #[inline(always)]
-    pub fn again(ctx: TcContext) -> Self {
+    pub fn from_ethernet(ctx: TcContext) -> Self {
         Self {
             ctx,
-            link_len: ETH_LEN,
+            link_header_len: ETH_HEADER_LEN,
         }
     }
 
     #[inline(always)]
-    fn raw(&self) -> *mut __sk_buff {
+    fn skb_ptr(&self) -> *mut __sk_buff {
         self.ctx.as_ptr().cast()
     }
 
     #[inline(always)]
-    fn write<T: Wire>(&mut self, offset: usize, value: &T, flags: u64) -> Result<(), Verdict> {
-        self.write_bytes(offset, value, size_of::<T>(), flags)
-    }
-
-    /// Writes `len` bytes that are this run's own.
-    #[inline(always)]
-    fn write_bytes<T: Wire>(
+    fn store_value<T: WireValue>(
         &mut self,
         offset: usize,
-        from: *const T,
+        value: &T,
+        flags: u64,
+    ) -> Result<(), Verdict> {
+        self.store_bytes(offset, value, size_of::<T>(), flags)
+    }
+
+    /// Copies `len` bytes from `source` into the packet at `offset`, using `bpf_skb_store_bytes`.
+    #[inline(always)]
+    fn store_bytes<T: WireValue>(
+        &mut self,
+        offset: usize,
+        source: *const T,
         len: usize,
         flags: u64,
     ) -> Result<(), Verdict> {
-        // SAFETY: a helper on this run's context and bytes of the caller's.
-        ok(unsafe {
-            bpf_skb_store_bytes(self.raw(), offset as u32, from.cast(), len as u32, flags)
+        // SAFETY: the helper gets this program's context and `len` readable bytes from the caller.
+        check_helper_result(unsafe {
+            bpf_skb_store_bytes(
+                self.skb_ptr(),
+                offset as u32,
+                source.cast(),
+                len as u32,
+                flags,
+            )
         })
     }
 
     #[inline(always)]
-    fn load<T: Wire>(&self, offset: usize) -> Result<T, Verdict> {
+    fn read_at<T: WireValue>(&self, offset: usize) -> Result<T, Verdict> {
         self.context().view.load(offset).ok_or(Verdict::EmitFailed)
     }
 
-    /// Brings the transport checksum at `offset` in line with a change of addresses, and gives what
-    /// it is to be when the ports are written that move, too.
+    /// Updates the transport checksum at `offset` for a change of addresses. If the ports change
+    /// too, returns the checksum to write along with them.
     ///
-    /// One call does for both: what it has made of the field tells whether the device is still to
-    /// complete that, as the ports then are in its own sum.
+    /// One helper call is enough: its effect on the field shows whether the device will complete
+    /// the checksum, in which case the device also accounts for the new ports.
     #[inline(always)]
-    fn checksum(
+    fn update_l4_checksum(
         &mut self,
         offset: usize,
-        tcp: bool,
-        addresses: Delta,
-        ports: Delta,
-        moves: bool,
+        is_tcp: bool,
+        address_delta: ChecksumDelta,
+        port_delta: ChecksumDelta,
+        ports_change: bool,
     ) -> Result<u16, Verdict> {
-        let flags = if tcp { 0 } else { BPF_F_MARK_MANGLED_0 };
-        let neutral = addresses.is_neutral();
-        let (change, flags) = match neutral {
-            true => (ports, flags),
-            false => (addresses, flags | BPF_F_PSEUDO_HDR),
+        let flags = if is_tcp { 0 } else { BPF_F_MARK_MANGLED_0 };
+        let neutral = address_delta.is_neutral();
+        let (delta, flags) = match neutral {
+            true => (port_delta, flags),
+            false => (address_delta, flags | BPF_F_PSEUDO_HDR),
         };
-        let before: u16 = self.load(offset)?;
-        // SAFETY: a helper on this run's context; a size of 0 in the flags: the change itself.
-        ok(unsafe {
-            let sum = u64::from(change.sum());
-            bpf_l4_csum_replace(self.raw(), offset as u32, 0, sum, flags.into())
+        let before: u16 = self.read_at(offset)?;
+        // SAFETY: the helper gets this program's context. A size of 0 in the flags means that the
+        // value is a checksum difference.
+        check_helper_result(unsafe {
+            let sum = u64::from(delta.sum());
+            bpf_l4_csum_replace(self.skb_ptr(), offset as u32, 0, sum, flags.into())
         })?;
-        if !moves {
+        if !ports_change {
             return Ok(0);
         }
-        let after = self.load(offset)?;
-        Ok(if neutral || addresses.is_pending(before, after) {
-            after
-        } else if tcp {
-            ports.apply(after)
-        } else {
-            ports.apply_udp(after)
-        })
+        let after = self.read_at(offset)?;
+        Ok(
+            if neutral || address_delta.is_checksum_partial(before, after) {
+                after
+            } else if is_tcp {
+                port_delta.apply(after)
+            } else {
+                port_delta.apply_udp(after)
+            },
+        )
     }
 
-    /// Puts the transport header into [`Headers::words`], to the word with the checksum, with the
-    /// ports of `to` and this checksum; gives the bytes.
+    /// Copies the transport header into [`Headers::rewrite_buffer`], up to and including the
+    /// checksum word, with the ports of `to` and the given checksum. Returns its length in bytes.
     #[inline(always)]
-    fn transport(&self, headers: &mut Headers, to: &Tuple, sum: u16) -> Result<usize, Verdict> {
-        let l4 = headers.l4();
-        let [a, b] = to.src_port.word().to_ne_bytes();
-        let [c, d] = to.dst_port.word().to_ne_bytes();
-        headers.words[NETWORK] = u32::from_ne_bytes([a, b, c, d]);
-        let [e, f] = sum.to_ne_bytes();
+    fn build_l4_header(
+        &self,
+        headers: &mut Headers,
+        to: &Tuple,
+        checksum: u16,
+    ) -> Result<usize, Verdict> {
+        let l4 = headers.l4_offset();
+        let [a, b] = to.src_port.network_order().to_ne_bytes();
+        let [c, d] = to.dst_port.network_order().to_ne_bytes();
+        headers.rewrite_buffer[L3_WORDS] = u32::from_ne_bytes([a, b, c, d]);
+        let [e, f] = checksum.to_ne_bytes();
         if headers.is_tcp() {
-            let [_, seq, ack, window, last] = self.load::<[u32; 5]>(l4)?;
+            let [_, seq, ack, window, last] = self.read_at::<[u32; 5]>(l4)?;
             let [.., g, h] = last.to_ne_bytes();
-            headers.words[NETWORK + 1] = seq;
-            headers.words[NETWORK + 2] = ack;
-            headers.words[NETWORK + 3] = window;
-            headers.words[NETWORK + 4] = u32::from_ne_bytes([e, f, g, h]);
-            Ok(TCP_LEN)
+            headers.rewrite_buffer[L3_WORDS + 1] = seq;
+            headers.rewrite_buffer[L3_WORDS + 2] = ack;
+            headers.rewrite_buffer[L3_WORDS + 3] = window;
+            headers.rewrite_buffer[L3_WORDS + 4] = u32::from_ne_bytes([e, f, g, h]);
+            Ok(TCP_HEADER_LEN)
         } else {
-            let [_, last] = self.load::<[u32; 2]>(l4)?;
+            let [_, last] = self.read_at::<[u32; 2]>(l4)?;
             let [g, h, ..] = last.to_ne_bytes();
-            headers.words[NETWORK + 1] = u32::from_ne_bytes([g, h, e, f]);
-            Ok(UDP_LEN)
+            headers.rewrite_buffer[L3_WORDS + 1] = u32::from_ne_bytes([g, h, e, f]);
+            Ok(UDP_HEADER_LEN)
         }
     }
 }
 
-/// Bytes of a word.
-const WORD: usize = size_of::<u32>();
-/// Offset of the word of an IPv6 header that has the hop limit.
-const IPV6_LIMIT: usize = 4;
+/// Size of a 32-bit word in bytes.
+const WORD_LEN: usize = size_of::<u32>();
+/// Offset of the 32-bit word that contains the hop limit in an IPv6 header.
+const IPV6_HOP_LIMIT_WORD_OFFSET: usize = 4;
 
 #[inline(always)]
-fn ok(ret: i64) -> Result<(), Verdict> {
+fn check_helper_result(ret: i64) -> Result<(), Verdict> {
     if ret == 0 {
         Ok(())
     } else {
@@ -216,112 +238,127 @@ impl<const EGRESS: bool> Frame for TcFrame<EGRESS> {
     const DROP: i32 = TC_ACT_SHOT;
 
     #[inline(always)]
-    fn logger(&self) -> &impl EbpfContext {
+    fn log_context(&self) -> &impl EbpfContext {
         &self.ctx
     }
 
     #[inline(always)]
     fn context(&self) -> Context<'_> {
-        // SAFETY: of this run's context; helpers that move the packet take `&mut self`.
-        let view = unsafe { View::new(self.ctx.data(), self.ctx.data_end()) };
-        // SAFETY: fields of this run's context.
-        let (ifindex, pkt_type) = unsafe { ((*self.raw()).ifindex, (*self.raw()).pkt_type) };
+        // SAFETY: the pointers come from this program's context, and helpers that move the packet
+        // take `&mut self`.
+        let view = unsafe { PacketView::new(self.ctx.data(), self.ctx.data_end()) };
+        // SAFETY: the pointer is this program's context.
+        let (ifindex, pkt_type) =
+            unsafe { ((*self.skb_ptr()).ifindex, (*self.skb_ptr()).pkt_type) };
         Context {
             raw: self.ctx.as_ptr(),
             ifindex,
             hook: Self::HOOK,
             view,
-            host_frame: pkt_type == PACKET_HOST,
-            link_len: self.link_len,
+            addressed_to_host: pkt_type == PACKET_HOST,
+            link_header_len: self.link_header_len,
         }
     }
 
     #[inline(always)]
-    fn store<T: Wire>(&mut self, offset: usize, value: T) -> Result<(), Verdict> {
-        self.write(offset, &value, 0)
+    fn write_bytes_at<T: WireValue>(&mut self, offset: usize, value: T) -> Result<(), Verdict> {
+        self.store_value(offset, &value, 0)
     }
 
     #[inline(always)]
-    fn overwrite<T: Wire>(&mut self, offset: usize, value: T) -> Result<(), Verdict> {
-        self.write(offset, &value, BPF_F_RECOMPUTE_CSUM.into())
+    fn write_and_update_skb_csum<T: WireValue>(
+        &mut self,
+        offset: usize,
+        value: T,
+    ) -> Result<(), Verdict> {
+        self.store_value(offset, &value, BPF_F_RECOMPUTE_CSUM.into())
     }
 
     #[inline(always)]
-    fn reshape(&mut self, head: usize, len: usize) -> Result<(), Verdict> {
-        // SAFETY: helpers on this run's context; no view is alive.
+    fn resize(&mut self, headroom: usize, len: usize) -> Result<(), Verdict> {
+        // SAFETY: the helpers get this program's context, and no packet view is alive.
         unsafe {
-            if head > 0 {
-                ok(bpf_skb_change_head(self.raw(), head as u32, 0))?;
+            if headroom > 0 {
+                check_helper_result(bpf_skb_change_head(self.skb_ptr(), headroom as u32, 0))?;
             }
-            ok(bpf_skb_change_tail(self.raw(), len as u32, 0))?;
-            // What is read of it next may stand in pages.
-            ok(bpf_skb_pull_data(self.raw(), len as u32))
+            check_helper_result(bpf_skb_change_tail(self.skb_ptr(), len as u32, 0))?;
+            // Linearise the packet, because the bytes that are read next may be in paged data.
+            check_helper_result(bpf_skb_pull_data(self.skb_ptr(), len as u32))
         }
     }
 
     #[inline(always)]
-    fn halve(&mut self, len: usize, second: bool) -> Result<(), Verdict> {
-        // SAFETY: fields and helpers of this run's context; no view is alive.
+    fn cut_to_fragment(&mut self, len: usize, is_second: bool) -> Result<(), Verdict> {
+        // SAFETY: the pointer is this program's context, and no packet view is alive.
         unsafe {
-            if second {
+            if is_second {
                 let (mode, flags) = (
                     bpf_adj_room_mode::BPF_ADJ_ROOM_NET,
                     BPF_F_ADJ_ROOM_FIXED_GSO,
                 );
-                return ok(bpf_skb_adjust_room(
-                    self.raw(),
+                return check_helper_result(bpf_skb_adjust_room(
+                    self.skb_ptr(),
                     -(len as i32),
                     mode,
                     flags.into(),
                 ));
             }
-            let ifindex = (*self.raw()).ifindex;
-            ok(bpf_clone_redirect(
-                self.raw(),
+            let ifindex = (*self.skb_ptr()).ifindex;
+            check_helper_result(bpf_clone_redirect(
+                self.skb_ptr(),
                 ifindex,
                 BPF_F_INGRESS.into(),
             ))?;
-            let whole = ETH_LEN + IPV4_LEN + len;
-            ok(bpf_skb_change_tail(self.raw(), whole as u32, 0))
+            let frame_len = ETH_HEADER_LEN + IPV4_HEADER_LEN + len;
+            check_helper_result(bpf_skb_change_tail(self.skb_ptr(), frame_len as u32, 0))
         }
     }
 
     #[inline(always)]
-    fn limit(&mut self, l4: usize, most: u32) -> Result<(), Verdict> {
-        // Linux has it first of all options (RFC 9293 section 3.2).
-        let option: u32 = self.load(l4 + TCP_LEN)?;
+    fn clamp_mss(&mut self, l4: usize, max_mss: u32) -> Result<(), Verdict> {
+        // Only the first TCP option is checked, because Linux puts the MSS option (RFC 9293 section
+        // 3.2) first.
+        let option: u32 = self.read_at(l4 + TCP_HEADER_LEN)?;
         let [kind, len, high, low] = option.to_ne_bytes();
-        if (kind, len) != (2, 4) || u32::from(u16::from_be_bytes([high, low])) <= most {
+        if (kind, len) != (2, 4) || u32::from(u16::from_be_bytes([high, low])) <= max_mss {
             return Ok(());
         }
-        let [high, low] = (most as u16).to_be_bytes();
-        let new = u32::from_ne_bytes([kind, len, high, low]);
-        let (at, size) = ((l4 + TCP_CHECKSUM) as u32, size_of::<u32>() as u64);
-        // SAFETY: a helper on this run's context.
-        ok(unsafe { bpf_l4_csum_replace(self.raw(), at, option.into(), new.into(), size) })?;
-        self.store(l4 + TCP_LEN, new)
+        let [high, low] = (max_mss as u16).to_be_bytes();
+        let clamped_option = u32::from_ne_bytes([kind, len, high, low]);
+        let (offset, size) = ((l4 + TCP_CHECKSUM_OFFSET) as u32, size_of::<u32>() as u64);
+        // SAFETY: the helper gets this program's context.
+        check_helper_result(unsafe {
+            bpf_l4_csum_replace(
+                self.skb_ptr(),
+                offset,
+                option.into(),
+                clamped_option.into(),
+                size,
+            )
+        })?;
+        self.write_bytes_at(l4 + TCP_HEADER_LEN, clamped_option)
     }
 
     #[inline(always)]
-    fn tunnel(&mut self, family: Family, wraps: bool) -> Result<(), Verdict> {
-        let room = tunnel::overhead(family) as i32;
-        let network = match family {
+    fn adjust_tunnel_room(&mut self, family: Family, is_encap: bool) -> Result<(), Verdict> {
+        let len_diff = tunnel::encap_overhead(family) as i32;
+        let l3_flag = match family {
             Family::V4 => BPF_F_ADJ_ROOM_ENCAP_L3_IPV4,
             Family::V6 => BPF_F_ADJ_ROOM_ENCAP_L3_IPV6,
         };
-        // Of packets put together each keeps its size.
-        let (room, flags) = match wraps {
+        // `BPF_F_ADJ_ROOM_FIXED_GSO` keeps the segment size of a GSO packet unchanged.
+        let (len_diff, flags) = match is_encap {
             true => (
-                room,
-                network | BPF_F_ADJ_ROOM_ENCAP_L4_UDP | BPF_F_ADJ_ROOM_FIXED_GSO,
+                len_diff,
+                l3_flag | BPF_F_ADJ_ROOM_ENCAP_L4_UDP | BPF_F_ADJ_ROOM_FIXED_GSO,
             ),
-            false => (-room, BPF_F_ADJ_ROOM_FIXED_GSO),
+            false => (-len_diff, BPF_F_ADJ_ROOM_FIXED_GSO),
         };
-        // SAFETY: a helper on this run's context; no view is alive.
-        ok(unsafe {
+        // SAFETY: the helper gets this program's context, and no packet view is alive.
+        check_helper_result(unsafe {
             bpf_skb_adjust_room(
-                self.raw(),
-                room,
+                self.skb_ptr(),
+                len_diff,
                 bpf_adj_room_mode::BPF_ADJ_ROOM_MAC,
                 flags.into(),
             )
@@ -329,111 +366,131 @@ impl<const EGRESS: bool> Frame for TcFrame<EGRESS> {
     }
 
     #[inline(always)]
-    fn rewrite(&mut self, headers: &mut Headers, to: &Tuple, hop: bool) -> Result<(), Verdict> {
+    fn rewrite_tuple(
+        &mut self,
+        headers: &mut Headers,
+        to: &Tuple,
+        decrement_ttl: bool,
+    ) -> Result<(), Verdict> {
         let from = &headers.tuple;
-        let addresses = Delta::NONE
-            .addr(&from.src, &to.src)
-            .addr(&from.dst, &to.dst);
-        let ports = Delta::NONE
-            .port(from.src_port, to.src_port)
-            .port(from.dst_port, to.dst_port);
-        let moves = from.src_port != to.src_port || from.dst_port != to.dst_port;
-        let (l3, l4) = (headers.l3(), headers.l4());
-        // Before anything else, since what is written below has its outcome in it.
-        let mut transport = 0;
-        if let Some(at) = checksum_at(headers).filter(|_| has_transport(headers)) {
-            let sum = self.checksum(at, headers.is_tcp(), addresses, ports, moves)?;
-            if moves {
-                transport = self.transport(headers, to, sum)?;
+        let address_delta = ChecksumDelta::NONE
+            .replace_addr(&from.src, &to.src)
+            .replace_addr(&from.dst, &to.dst);
+        let port_delta = ChecksumDelta::NONE
+            .replace_port(from.src_port, to.src_port)
+            .replace_port(from.dst_port, to.dst_port);
+        let ports_change = from.src_port != to.src_port || from.dst_port != to.dst_port;
+        let (l3, l4) = (headers.l3_offset(), headers.l4_offset());
+        // Update the transport checksum first, because the header written below includes the
+        // result.
+        let mut l4_len = 0;
+        if let Some(offset) = l4_checksum_offset(headers).filter(|_| has_transport_header(headers))
+        {
+            let sum = self.update_l4_checksum(
+                offset,
+                headers.is_tcp(),
+                address_delta,
+                port_delta,
+                ports_change,
+            )?;
+            if ports_change {
+                l4_len = self.build_l4_header(headers, to, sum)?;
             }
         }
         let protocol = headers.tuple.protocol;
-        let ttl = headers.ttl - u8::from(hop);
-        let (first, at, flags) = match headers.tuple.family() {
+        let ttl = headers.ttl - u8::from(decrement_ttl);
+        let (first_word, offset, flags) = match headers.tuple.family() {
             Family::V4 => {
-                let at = l3 + IPV4_TTL;
-                let [.., low, high] = self.load::<u32>(at)?.to_ne_bytes();
+                let offset = l3 + IPV4_TTL_OFFSET;
+                let [.., low, high] = self.read_at::<u32>(offset)?.to_ne_bytes();
                 let before = u16::from_ne_bytes([headers.ttl, protocol]);
                 let after = u16::from_ne_bytes([ttl, protocol]);
-                let change = addresses.word16(before, after);
-                let [low, high] = change.apply(u16::from_ne_bytes([low, high])).to_ne_bytes();
-                headers.words[NETWORK - 3] = u32::from_ne_bytes([ttl, protocol, low, high]);
-                headers.words[NETWORK - 2] = to.src.v4_word();
-                headers.words[NETWORK - 1] = to.dst.v4_word();
-                (NETWORK - 3, at, 0)
+                let delta = address_delta.replace_u16(before, after);
+                let [low, high] = delta.apply(u16::from_ne_bytes([low, high])).to_ne_bytes();
+                headers.rewrite_buffer[L3_WORDS - 3] =
+                    u32::from_ne_bytes([ttl, protocol, low, high]);
+                headers.rewrite_buffer[L3_WORDS - 2] = to.src.v4_word();
+                headers.rewrite_buffer[L3_WORDS - 1] = to.dst.v4_word();
+                (L3_WORDS - 3, offset, 0)
             }
             Family::V6 => {
-                let at = l3 + IPV6_LIMIT;
-                let [high, low, next, _] = self.load::<u32>(at)?.to_ne_bytes();
-                headers.words[0] = u32::from_ne_bytes([high, low, next, ttl]);
+                let offset = l3 + IPV6_HOP_LIMIT_WORD_OFFSET;
+                let [high, low, next, _] = self.read_at::<u32>(offset)?.to_ne_bytes();
+                headers.rewrite_buffer[0] = u32::from_ne_bytes([high, low, next, ttl]);
                 let ([a, b, c, d], [e, f, g, h]) = (to.src.words(), to.dst.words());
-                headers.words[1..NETWORK].copy_from_slice(&[a, b, c, d, e, f, g, h]);
-                // In a sum over all of the packet this and the checksum make up for each other,
-                // which the helper does not know of IPv6; neutral, it need not know, and has
-                // changed the checksum by the ports.
-                let flags = match addresses.is_neutral() {
+                headers.rewrite_buffer[1..L3_WORDS].copy_from_slice(&[a, b, c, d, e, f, g, h]);
+                // In `skb->csum`, the address change and the transport checksum change cancel out.
+                // The checksum helper does not account for that with IPv6, so `skb->csum` must be
+                // recomputed here. That is unnecessary if the address change is checksum-neutral,
+                // because the helper then applied only the port change.
+                let flags = match address_delta.is_neutral() {
                     true => 0,
                     false => BPF_F_RECOMPUTE_CSUM,
                 };
-                (0, at, flags)
+                (0, offset, flags)
             }
         };
-        let network = (NETWORK - first) * WORD;
+        let l3_len = (L3_WORDS - first_word) * WORD_LEN;
         let flags = u64::from(flags);
-        let words = headers.words.as_ptr();
-        // SAFETY: both are within the array.
-        let (network_words, transport_words) = unsafe { (words.add(first), words.add(NETWORK)) };
-        if at + network == l4 {
-            return self.write_bytes(at, network_words, network + transport, flags);
+        let words = headers.rewrite_buffer.as_ptr();
+        // SAFETY: both offsets are within the array.
+        let (network_words, transport_words) =
+            unsafe { (words.add(first_word), words.add(L3_WORDS)) };
+        if offset + l3_len == l4 {
+            return self.store_bytes(offset, network_words, l3_len + l4_len, flags);
         }
-        // Options stand between.
-        self.write_bytes(at, network_words, network, flags)?;
-        if transport > 0 {
-            self.write_bytes(l4, transport_words, transport, 0)?;
+        // IP options or extension headers lie between the two headers, so write them separately.
+        self.store_bytes(offset, network_words, l3_len, flags)?;
+        if l4_len > 0 {
+            self.store_bytes(l4, transport_words, l4_len, 0)?;
         }
         Ok(())
     }
 
     #[inline(always)]
-    fn untag(&mut self, headers: &Headers) -> Result<(), Verdict> {
-        // SAFETY: a field and a helper of this run's context; no view is alive.
+    fn pop_vlan_tags(&mut self, headers: &Headers) -> Result<(), Verdict> {
+        // SAFETY: the pointer is this program's context, and no packet view is alive.
         unsafe {
-            if (*self.raw()).vlan_present != 0 {
-                ok(bpf_skb_vlan_pop(self.raw()))?;
+            if (*self.skb_ptr()).vlan_present != 0 {
+                check_helper_result(bpf_skb_vlan_pop(self.skb_ptr()))?;
             }
-            // A second tag stood in the frame; the kernel took it out by now.
-            if headers.is_tagged() {
-                ok(bpf_skb_vlan_pop(self.raw()))?;
+            // A second VLAN tag was in the packet data. The first pop has moved it into the skb's
+            // metadata.
+            if headers.has_vlan_tag() {
+                check_helper_result(bpf_skb_vlan_pop(self.skb_ptr()))?;
             }
         }
         Ok(())
     }
 
     #[inline(always)]
-    fn send(&mut self, egress: u32, _link: [[u8; 6]; 2]) -> Result<i32, Verdict> {
-        self.context().set_tag(Tag::Inspected);
-        // SAFETY: a helper on plain numbers; it resolves the neighbour itself.
+    fn send_to_next_hop(&mut self, egress: u32, _macs: [[u8; 6]; 2]) -> Result<i32, Verdict> {
+        self.context().set_flag(TcIndexFlag::SkipHostTracking);
+        // SAFETY: the helper takes only integers and a null pointer. It resolves the neighbour
+        // itself.
         Ok(unsafe { bpf_redirect_neigh(egress, core::ptr::null_mut(), 0, 0) } as i32)
     }
 
     #[inline(always)]
-    fn hand_over(&mut self, egress: u32, link: &[[u8; 6]; 2]) -> Result<i32, Verdict> {
-        // The helper that resolves neighbours would put its own source there.
-        self.write(0, link, 0)?;
-        self.context().set_tag(Tag::Inspected);
-        // SAFETY: a helper on plain numbers.
+    fn send_with_macs(&mut self, egress: u32, macs: &[[u8; 6]; 2]) -> Result<i32, Verdict> {
+        // `bpf_redirect_neigh` is not used here, because it would overwrite the source MAC address.
+        self.store_value(0, macs, 0)?;
+        self.context().set_flag(TcIndexFlag::SkipHostTracking);
+        // SAFETY: the helper takes only integers.
         Ok(unsafe { bpf_redirect(egress, 0) } as i32)
     }
 
     #[inline(always)]
     fn send_back(&mut self) -> i32 {
-        self.context().set_tag(Tag::Inspected);
-        let bare = self.context().came_bare();
-        // SAFETY: a field of this run's context, and helpers on plain numbers.
+        self.context().set_flag(TcIndexFlag::SkipHostTracking);
+        let is_l3_device = self.context().is_from_l3_device();
+        // SAFETY: the pointer is this program's context, and the helpers take only integers and a
+        // null pointer.
         unsafe {
-            let ifindex = (*self.raw()).ifindex;
-            if bare {
-                // Which takes the link header off, however much has been put before the packet.
+            let ifindex = (*self.skb_ptr()).ifindex;
+            if is_l3_device {
+                // This helper strips the placeholder link header, however many bytes were prepended
+                // to the packet.
                 return bpf_redirect_neigh(ifindex, core::ptr::null_mut(), 0, 0) as i32;
             }
             bpf_redirect(ifindex, 0) as i32
@@ -441,5 +498,5 @@ impl<const EGRESS: bool> Frame for TcFrame<EGRESS> {
     }
 }
 
-/// `TC_ACT_UNSPEC`: go on with the next program; with TCX that is `TCX_NEXT`.
+/// The TC action that continues with the next program. With TCX it is called `TCX_NEXT`.
 const TC_ACT_UNSPEC: i32 = -1;

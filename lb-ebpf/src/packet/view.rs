@@ -1,38 +1,39 @@
-//! Packet bytes. The only module that turns packet addresses into pointers, and that
-//! knows what the verifier and the compiler make of them: on a host another stands for it
-//! (`tests/fuzz/src/view.rs`).
+//! Bounds-checked access to packet bytes. This is the only module that creates packet pointers, and
+//! it holds the compiler barriers that the verifier needs. The `fuzz` crate replaces it with a
+//! version for the host.
 
-/// The linear part of a frame: from the first byte of its link header to the end.
+/// A bounds-checked view of the linear part of a frame, starting at the link header.
 ///
-/// A view is taken anew from the context after every helper that may move the
-/// packet; those helpers take the frame by `&mut`, which ends all borrows of it.
+/// A new view must be taken from the context after every helper that may move the packet. Those
+/// helpers borrow the frame mutably, so the compiler enforces this.
 #[derive(Clone, Copy)]
-pub struct View<'a> {
+pub struct PacketView<'a> {
     data: usize,
     data_end: usize,
     frame: core::marker::PhantomData<&'a ()>,
 }
 
-/// Integers and arrays of them that may be read from and written to packets.
+/// A marker for integers and integer arrays, which can be read from and written to packets
+/// directly.
 ///
 /// # Safety
-/// Any bit pattern is valid and there is no padding.
-pub unsafe trait Wire: Copy {}
-// SAFETY: plain integers.
-unsafe impl Wire for u8 {}
-// SAFETY: as above.
-unsafe impl Wire for u16 {}
-// SAFETY: as above.
-unsafe impl Wire for u32 {}
-// SAFETY: an array of plain integers.
-unsafe impl<T: Wire, const N: usize> Wire for [T; N] {}
+/// Any bit pattern must be valid, and the type must have no padding.
+pub unsafe trait WireValue: Copy {}
+// SAFETY: an integer has no padding and no invalid bit patterns.
+unsafe impl WireValue for u8 {}
+// SAFETY: an integer has no padding and no invalid bit patterns.
+unsafe impl WireValue for u16 {}
+// SAFETY: an integer has no padding and no invalid bit patterns.
+unsafe impl WireValue for u32 {}
+// SAFETY: an array adds no padding and no invalid bit patterns.
+unsafe impl<T: WireValue, const N: usize> WireValue for [T; N] {}
 
-impl<'a> View<'a> {
-    /// A view of the bytes between two addresses of a context.
+impl<'a> PacketView<'a> {
+    /// Creates a view of the packet bytes from `data` to `data_end`.
     ///
     /// # Safety
-    /// They are `data` and `data_end` of the running program's context, and no
-    /// helper moves the packet during `'a`.
+    /// Both addresses must come from the running program's context, and no helper may move the
+    /// packet during `'a`.
     #[inline(always)]
     pub const unsafe fn new(data: usize, data_end: usize) -> Self {
         Self {
@@ -42,42 +43,45 @@ impl<'a> View<'a> {
         }
     }
 
-    /// Bytes in the linear part.
+    /// Returns the length of the frame's linear part in bytes.
     #[inline(always)]
     pub const fn len(&self) -> usize {
         self.data_end - self.data
     }
 
     #[inline(always)]
-    fn pointer<T: Wire>(&self, offset: usize) -> Option<*mut T> {
-        let mut at = self.data + offset;
-        // The verifier learns the bounds of one register; without the barrier LLVM
-        // computes the sum below in another.
-        // SAFETY: copies a register onto itself (an empty template would upset the BTF line info).
-        unsafe { core::arch::asm!("{0} = {0}", inout(reg) at, options(pure, nomem, nostack)) };
-        if at + size_of::<T>() > self.data_end {
+    fn checked_ptr<T: WireValue>(&self, offset: usize) -> Option<*mut T> {
+        let mut ptr = self.data + offset;
+        // The verifier learns bounds per register. Without this barrier, LLVM would do the bounds
+        // check on a different register from the one that is dereferenced.
+        //
+        // SAFETY: the instruction copies a register onto itself (an empty template would break the
+        // BTF line info).
+        unsafe { core::arch::asm!("{0} = {0}", inout(reg) ptr, options(pure, nomem, nostack)) };
+        if ptr + size_of::<T>() > self.data_end {
             return None;
         }
-        Some(at as *mut T)
+        Some(ptr as *mut T)
     }
 
-    /// The value at `offset` in memory order, or nothing where the frame ends before.
+    /// Reads the value at `offset` without byte swapping. Returns `None` if the frame is too short.
     #[inline(always)]
-    pub fn load<T: Wire>(&self, offset: usize) -> Option<T> {
-        // SAFETY: in bounds, as the verifier sees for itself. Alignment is of no
-        // concern to BPF loads of the platforms that have XDP; an unaligned read in
-        // Rust's terms would be compiled to single bytes.
-        self.pointer(offset).map(|at| unsafe { *at })
+    pub fn load<T: WireValue>(&self, offset: usize) -> Option<T> {
+        // SAFETY: the pointer is in bounds, which the verifier also checks. BPF loads need no
+        // alignment on platforms that have XDP, and `read_unaligned` would compile to single-byte
+        // loads.
+        self.checked_ptr(offset).map(|ptr| unsafe { *ptr })
     }
 
-    /// Writes `value` in memory order at `offset`; false where the frame ends before.
+    /// Writes `value` at `offset` without byte swapping. Returns false if the frame is too short.
     #[inline(always)]
     #[must_use]
-    pub fn store<T: Wire>(&self, offset: usize, value: T) -> bool {
-        match self.pointer(offset) {
-            // SAFETY: as in `load`; nothing else accesses the packet meanwhile.
-            Some(at) => {
-                unsafe { *at = value };
+    pub fn store<T: WireValue>(&self, offset: usize, value: T) -> bool {
+        match self.checked_ptr(offset) {
+            // SAFETY: the pointer is in bounds as in `load`, and nothing else accesses the packet
+            // concurrently.
+            Some(ptr) => {
+                unsafe { *ptr = value };
                 true
             }
             None => false,
@@ -85,23 +89,24 @@ impl<'a> View<'a> {
     }
 }
 
-/// The same value, of which the compiler knows no more than the verifier.
+/// Returns the same reference through a compiler barrier, so that the compiler assumes no more
+/// about the value than the verifier does.
 #[inline(always)]
-pub fn sealed<T>(value: &mut T) -> &mut T {
-    let mut at: *mut T = value;
-    // SAFETY: copies a register onto itself. Since it may touch memory, what is read
-    // later is read from there, and not remembered path by path.
-    unsafe { core::arch::asm!("{0} = {0}", inout(reg) at, options(nostack)) };
-    // SAFETY: the very reference.
-    unsafe { &mut *at }
+pub fn compiler_barrier<T>(value: &mut T) -> &mut T {
+    let mut ptr: *mut T = value;
+    // SAFETY: the instruction copies a register onto itself. It is declared to touch memory, so
+    // later reads reload the value instead of carrying it along each path.
+    unsafe { core::arch::asm!("{0} = {0}", inout(reg) ptr, options(nostack)) };
+    // SAFETY: the pointer is the unchanged `value` reference.
+    unsafe { &mut *ptr }
 }
 
-/// The same number, of which the compiler knows no more than the verifier: it would make branches
-/// of what is meant to be arithmetic.
+/// Returns `value` unchanged but hides it from the optimiser, which would otherwise turn
+/// branch-free arithmetic into branches.
 #[inline(always)]
-pub fn opaque(value: u64) -> u64 {
+pub fn hide_from_optimiser(value: u64) -> u64 {
     let mut value = value;
-    // SAFETY: copies a register onto itself.
+    // SAFETY: the instruction copies a register onto itself.
     unsafe { core::arch::asm!("{0} = {0}", inout(reg) value, options(pure, nomem, nostack)) };
     value
 }

@@ -1,4 +1,5 @@
-//! Frames at XDP: bytes are changed in place, checksums by RFC 1624.
+//! Packet operations at XDP. Bytes are changed in place, and checksums are updated incrementally
+//! (RFC 1624).
 
 use aya_ebpf::{
     EbpfContext,
@@ -6,23 +7,26 @@ use aya_ebpf::{
     helpers::generated::{bpf_redirect, bpf_xdp_adjust_head, bpf_xdp_adjust_tail},
     programs::XdpContext,
 };
-use lb_common::{Family, Hook, Tuple, Verdict, checksum::Delta, tunnel};
+use lb_common::{Family, Hook, Tuple, Verdict, checksum::ChecksumDelta, tunnel};
 
 use crate::packet::{
-    frame::{Context, Frame, checksum_at, has_transport},
+    frame::{Context, Frame, has_transport_header, l4_checksum_offset},
     headers::Headers,
-    protocol::{ETH_LEN, IPV4_CHECKSUM, IPV4_TTL, IPV6_HOPS, address_offsets},
-    view::{View, Wire},
+    protocol::{
+        ETH_HEADER_LEN, IPV4_CHECKSUM_OFFSET, IPV4_TTL_OFFSET, IPV6_HOP_LIMIT_OFFSET,
+        address_offsets,
+    },
+    view::{PacketView, WireValue},
 };
 
-/// A frame at XDP.
+/// A packet at the XDP hook.
 pub struct XdpFrame {
     ctx: XdpContext,
     ifindex: u32,
 }
 
 impl XdpFrame {
-    /// The frame of this program run.
+    /// Wraps the XDP context of the current packet.
     #[inline(always)]
     pub fn new(ctx: XdpContext) -> Self {
         let ifindex = ctx.ingress_ifindex() as u32;
@@ -30,21 +34,26 @@ impl XdpFrame {
     }
 
     #[inline(always)]
-    fn raw(&self) -> *mut xdp_md {
+    fn xdp_md_ptr(&self) -> *mut xdp_md {
         self.ctx.as_ptr().cast()
     }
 
     #[inline(always)]
-    fn view(&self) -> View<'_> {
-        // SAFETY: of this run's context; helpers that move the packet take `&mut self`.
-        unsafe { View::new(self.ctx.data(), self.ctx.data_end()) }
+    fn view(&self) -> PacketView<'_> {
+        // SAFETY: the pointers come from this program's context, and helpers that move the packet
+        // take `&mut self`.
+        unsafe { PacketView::new(self.ctx.data(), self.ctx.data_end()) }
     }
 
-    /// Replaces a 16-bit checksum field by what `change` makes of it.
+    /// Replaces the 16-bit checksum field at `offset` with the result of applying `update` to it.
     #[inline(always)]
-    fn update(&mut self, offset: usize, change: impl Fn(u16) -> u16) -> Result<(), Verdict> {
+    fn update_checksum_field(
+        &mut self,
+        offset: usize,
+        update: impl Fn(u16) -> u16,
+    ) -> Result<(), Verdict> {
         let field = self.view().load(offset).ok_or(Verdict::EmitFailed)?;
-        self.store(offset, change(field))
+        self.write_bytes_at(offset, update(field))
     }
 }
 
@@ -54,7 +63,7 @@ impl Frame for XdpFrame {
     const DROP: i32 = xdp_action::XDP_DROP as i32;
 
     #[inline(always)]
-    fn logger(&self) -> &impl EbpfContext {
+    fn log_context(&self) -> &impl EbpfContext {
         &self.ctx
     }
 
@@ -65,13 +74,13 @@ impl Frame for XdpFrame {
             ifindex: self.ifindex,
             hook: Hook::Xdp,
             view: self.view(),
-            host_frame: false,
-            link_len: ETH_LEN,
+            addressed_to_host: false,
+            link_header_len: ETH_HEADER_LEN,
         }
     }
 
     #[inline(always)]
-    fn store<T: Wire>(&mut self, offset: usize, value: T) -> Result<(), Verdict> {
+    fn write_bytes_at<T: WireValue>(&mut self, offset: usize, value: T) -> Result<(), Verdict> {
         if self.view().store(offset, value) {
             Ok(())
         } else {
@@ -80,19 +89,23 @@ impl Frame for XdpFrame {
     }
 
     #[inline(always)]
-    fn overwrite<T: Wire>(&mut self, offset: usize, value: T) -> Result<(), Verdict> {
-        self.store(offset, value)
+    fn write_and_update_skb_csum<T: WireValue>(
+        &mut self,
+        offset: usize,
+        value: T,
+    ) -> Result<(), Verdict> {
+        self.write_bytes_at(offset, value)
     }
 
     #[inline(always)]
-    fn reshape(&mut self, head: usize, len: usize) -> Result<(), Verdict> {
-        let now = self.context().frame_len() + head;
-        // SAFETY: helpers on this run's context; no view is alive.
+    fn resize(&mut self, headroom: usize, len: usize) -> Result<(), Verdict> {
+        let current_len = self.context().frame_len() + headroom;
+        // SAFETY: the helpers get this program's context, and no packet view is alive.
         unsafe {
-            if head > 0 && bpf_xdp_adjust_head(self.raw(), -(head as i32)) != 0 {
+            if headroom > 0 && bpf_xdp_adjust_head(self.xdp_md_ptr(), -(headroom as i32)) != 0 {
                 return Err(Verdict::EmitFailed);
             }
-            if bpf_xdp_adjust_tail(self.raw(), len as i32 - now as i32) != 0 {
+            if bpf_xdp_adjust_tail(self.xdp_md_ptr(), len as i32 - current_len as i32) != 0 {
                 return Err(Verdict::EmitFailed);
             }
         }
@@ -100,82 +113,95 @@ impl Frame for XdpFrame {
     }
 
     #[inline(always)]
-    fn tunnel(&mut self, family: Family, wraps: bool) -> Result<(), Verdict> {
-        let room = tunnel::overhead(family) as i32;
-        let room = if wraps { -room } else { room };
-        // SAFETY: a helper on this run's context; no view is alive.
-        match unsafe { bpf_xdp_adjust_head(self.raw(), room) } {
+    fn adjust_tunnel_room(&mut self, family: Family, is_encap: bool) -> Result<(), Verdict> {
+        let overhead = tunnel::encap_overhead(family) as i32;
+        let head_delta = if is_encap { -overhead } else { overhead };
+        // SAFETY: the helper gets this program's context, and no packet view is alive.
+        match unsafe { bpf_xdp_adjust_head(self.xdp_md_ptr(), head_delta) } {
             0 => Ok(()),
             _ => Err(Verdict::EmitFailed),
         }
     }
 
     #[inline(always)]
-    fn rewrite(&mut self, headers: &mut Headers, to: &Tuple, hop: bool) -> Result<(), Verdict> {
+    fn rewrite_tuple(
+        &mut self,
+        headers: &mut Headers,
+        to: &Tuple,
+        decrement_ttl: bool,
+    ) -> Result<(), Verdict> {
         let from = &headers.tuple;
-        let addresses = Delta::NONE
-            .addr(&from.src, &to.src)
-            .addr(&from.dst, &to.dst);
+        let address_delta = ChecksumDelta::NONE
+            .replace_addr(&from.src, &to.src)
+            .replace_addr(&from.dst, &to.dst);
         let (src, dst) = address_offsets(from.family());
         match from.family() {
             Family::V4 => {
-                let mut header = addresses;
-                if hop {
+                let mut header_delta = address_delta;
+                if decrement_ttl {
                     let old = u16::from_ne_bytes([headers.ttl, from.protocol]);
                     let new = u16::from_ne_bytes([headers.ttl - 1, from.protocol]);
-                    header = header.word16(old, new);
-                    self.store(headers.l3() + IPV4_TTL, new)?;
+                    header_delta = header_delta.replace_u16(old, new);
+                    self.write_bytes_at(headers.l3_offset() + IPV4_TTL_OFFSET, new)?;
                 }
-                self.update(headers.l3() + IPV4_CHECKSUM, |sum| header.apply(sum))?;
-                self.store(headers.l3() + src, to.src.v4_word())?;
-                self.store(headers.l3() + dst, to.dst.v4_word())?;
+                self.update_checksum_field(headers.l3_offset() + IPV4_CHECKSUM_OFFSET, |sum| {
+                    header_delta.apply(sum)
+                })?;
+                self.write_bytes_at(headers.l3_offset() + src, to.src.v4_word())?;
+                self.write_bytes_at(headers.l3_offset() + dst, to.dst.v4_word())?;
             }
             Family::V6 => {
-                if hop {
-                    self.store(headers.l3() + IPV6_HOPS, headers.ttl - 1)?;
+                if decrement_ttl {
+                    self.write_bytes_at(
+                        headers.l3_offset() + IPV6_HOP_LIMIT_OFFSET,
+                        headers.ttl - 1,
+                    )?;
                 }
-                self.store(headers.l3() + src, to.src.words())?;
-                self.store(headers.l3() + dst, to.dst.words())?;
+                self.write_bytes_at(headers.l3_offset() + src, to.src.words())?;
+                self.write_bytes_at(headers.l3_offset() + dst, to.dst.words())?;
             }
         }
-        let all = addresses
-            .port(from.src_port, to.src_port)
-            .port(from.dst_port, to.dst_port);
-        if !has_transport(headers) {
+        let tuple_delta = address_delta
+            .replace_port(from.src_port, to.src_port)
+            .replace_port(from.dst_port, to.dst_port);
+        if !has_transport_header(headers) {
             return Ok(());
         }
-        if let Some(checksum) = checksum_at(headers) {
-            let tcp = headers.is_tcp();
-            self.update(checksum, |sum| {
-                if tcp {
-                    all.apply(sum)
+        if let Some(checksum_offset) = l4_checksum_offset(headers) {
+            let is_tcp = headers.is_tcp();
+            self.update_checksum_field(checksum_offset, |sum| {
+                if is_tcp {
+                    tuple_delta.apply(sum)
                 } else {
-                    all.apply_udp(sum)
+                    tuple_delta.apply_udp(sum)
                 }
             })?;
         }
-        self.store(headers.l4(), [to.src_port.word(), to.dst_port.word()])
+        self.write_bytes_at(
+            headers.l4_offset(),
+            [to.src_port.network_order(), to.dst_port.network_order()],
+        )
     }
 
     #[inline(always)]
-    fn untag(&mut self, _: &Headers) -> Result<(), Verdict> {
-        // A tagged frame leaves by a device that only TC can send by.
+    fn pop_vlan_tags(&mut self, _: &Headers) -> Result<(), Verdict> {
+        // XDP never forwards a VLAN-tagged frame. It leaves those to TC.
         Ok(())
     }
 
     #[inline(always)]
-    fn send(&mut self, egress: u32, link: [[u8; 6]; 2]) -> Result<i32, Verdict> {
-        self.store(0, link)?;
+    fn send_to_next_hop(&mut self, egress: u32, macs: [[u8; 6]; 2]) -> Result<i32, Verdict> {
+        self.write_bytes_at(0, macs)?;
         if egress == self.ifindex {
             return Ok(xdp_action::XDP_TX as i32);
         }
-        // SAFETY: a helper on plain numbers.
+        // SAFETY: the helper takes only integers.
         Ok(unsafe { bpf_redirect(egress, 0) } as i32)
     }
 
     #[inline(always)]
-    fn hand_over(&mut self, egress: u32, link: &[[u8; 6]; 2]) -> Result<i32, Verdict> {
-        self.send(egress, *link)
+    fn send_with_macs(&mut self, egress: u32, macs: &[[u8; 6]; 2]) -> Result<i32, Verdict> {
+        self.send_to_next_hop(egress, *macs)
     }
 
     #[inline(always)]

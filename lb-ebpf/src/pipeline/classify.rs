@@ -1,178 +1,199 @@
-//! Headers → plan: what a packet is to the services here.
+//! Classification: determines from the parsed headers how a packet relates to the services on this
+//! node.
 
-use lb_common::{AddressUse, Entry, Frontend, Hook, NodePortUse, Verdict, path_probe};
+use lb_common::{AddressRoles, Frontend, FrontendValue, Hook, NodePortState, Verdict, path_probe};
 
 use crate::{
     conntrack::{flow, fragment, host_flow, pod_ip},
     forward::next_hop_cache,
     maps::{ADDRESSES, FRONTENDS, NODE_PORTS},
     packet::{
-        frame::{Context, Tag},
-        headers::{Fragment, Headers, Payload},
+        frame::{Context, TcIndexFlag},
+        headers::{FragmentKind, Headers, PayloadKind},
         protocol::is_unicast,
     },
     respond::{arp_ndp, icmp},
     service::affinity,
     support::{
         counters,
-        plan::{Plan, Step, unserved},
-        scratch::{Arrival, Counted, Recorded, Work},
+        plan::{PacketPlan, Step, no_service_verdict},
+        scratch::{Classification, Scratch, StatsDirection, TrackedDirections},
         trace,
     },
 };
 
-/// Tells what a packet that came in is to a service: what shall become of it, or what is to be
-/// found out first.
+/// Classifies an incoming packet. Returns either its final plan or a plan that names the next
+/// lookup stage.
 #[inline(always)]
-pub fn arrive(ctx: Context<'_>, headers: &mut Headers, work: &mut Work) -> Result<Plan, Verdict> {
-    work.begun.ways = Recorded::Not as u32;
-    if headers.payload == Payload::Neighbour {
-        return arp_ndp::solicited(ctx, headers, work);
+pub fn classify_ingress(
+    ctx: Context<'_>,
+    headers: &mut Headers,
+    scratch: &mut Scratch,
+) -> Result<PacketPlan, Verdict> {
+    scratch.new_flow.directions = TrackedDirections::Untracked as u32;
+    if headers.payload == PayloadKind::NeighbourDiscovery {
+        return arp_ndp::plan_ndp_response(ctx, headers, scratch);
     }
-    if ctx.has_tag(Tag::Restored) {
+    if ctx.has_flag(TcIndexFlag::HostPortRestored) {
         return Err(Verdict::NotOurs);
     }
-    // SAFETY: `AddressUse` is one word.
+    // SAFETY: the value is one word, so it cannot be torn.
     let usage = match unsafe { ADDRESSES.get(&headers.tuple.dst) } {
-        // What is for local backends alone has mostly met XDP, which notes it.
+        // TC skips packets to a pod IP that XDP has already seen and tracked.
         Some(usage)
-            if ctx.hook == Hook::Xdp || *usage != AddressUse::LOCAL_BACKEND || ctx.is_first() =>
+            if ctx.hook == Hook::Xdp
+                || *usage != AddressRoles::LOCAL_BACKEND
+                || ctx.is_tc_without_native_xdp() =>
         {
             *usage
         }
         _ => return Err(Verdict::NotOurs),
     };
-    let now = flow::now();
-    let Some(rewrites) = ctx.rewrites() else {
-        // Behind a bridge a backend has a link address of its own.
+    let now = flow::current_tick();
+    let Some(can_rewrite) = ctx.can_rewrite() else {
+        // A backend behind a bridge has its own MAC address, so frames for it are not addressed to
+        // this host.
         if ctx.hook == Hook::Xdp
-            && headers.payload == Payload::Ports
-            && usage.contains(AddressUse::LOCAL_BACKEND)
+            && headers.payload == PayloadKind::Ports
+            && usage.contains(AddressRoles::LOCAL_BACKEND)
         {
-            pod_ip::note(headers, now, work);
+            pod_ip::track_pod_ip_packet(headers, now, scratch);
         }
         return Err(Verdict::OtherHost);
     };
-    work.arrival = Arrival {
-        entry: Entry::default(),
-        usage,
-        node_port: NodePortUse::NONE,
+    scratch.classification = Classification {
+        frontend: FrontendValue::default(),
+        dst_roles: usage,
+        node_port: NodePortState::NONE,
         now,
-        tag: next_hop_cache::tag(),
-        handed: ctx.is_handover().into(),
+        next_hop_generation: next_hop_cache::current_generation(),
+        from_peer: ctx.is_dsr_from_peer().into(),
     };
     match headers.payload {
-        Payload::Ports => {
-            if !fragment::find(headers, now) {
-                return Err(unserved(usage, Verdict::VipFragment));
+        PayloadKind::Ports => {
+            if !fragment::fill_in_ports(headers, now) {
+                return Err(no_service_verdict(usage, Verdict::VipFragment));
             }
-            if usage.contains(AddressUse::SNAT)
-                && rewrites
-                && !ctx.is_handover()
-                && let Some((service, backend)) = flow::find_reply(headers, now, &mut work.to)
+            if usage.contains(AddressRoles::SNAT)
+                && can_rewrite
+                && !ctx.is_dsr_from_peer()
+                && let Some((service, backend)) =
+                    flow::lookup_reply_flow(headers, now, &mut scratch.translated)
             {
-                if path_probe::has(work.to.dst_port) {
+                if path_probe::is_probe_port(scratch.translated.dst_port) {
                     return Err(Verdict::EchoReply);
                 }
-                work.hop = work.to.dst;
-                work.count.set(Counted::Reply, service, backend);
-                return Ok(Step::Send.with(Verdict::ReplyNat));
+                scratch.route_dst = scratch.translated.dst;
+                scratch
+                    .pending_stats
+                    .set_target(StatsDirection::Reply, service, backend);
+                return Ok(Step::RewriteAndForward.with_verdict(Verdict::ReplyNat));
             }
-            if usage.contains(AddressUse::VIP) {
+            if usage.contains(AddressRoles::VIP) {
                 let frontend = Frontend::new(
                     headers.tuple.dst,
                     headers.tuple.dst_port,
                     headers.tuple.protocol,
                 );
-                // SAFETY: the value is one word.
+                // SAFETY: the value is one word, so it cannot be torn.
                 if let Some(entry) = unsafe { FRONTENDS.get(frontend) } {
-                    if let Some(plan) = host_flow::track_inbound(ctx, headers, true, work) {
+                    if let Some(plan) = host_flow::track_inbound(ctx, headers, true, scratch) {
                         return plan;
                     }
                     let service = entry.service();
-                    if entry.is_guarded() && !affinity::is_admitted(headers.tuple.src, service) {
-                        trace::service(service);
+                    if entry.has_source_ranges()
+                        && !affinity::is_source_allowed(headers.tuple.src, service)
+                    {
+                        trace::record_service(service);
                         return Err(Verdict::SourceDenied);
                     }
-                    if !rewrites {
+                    if !can_rewrite {
                         return Err(Verdict::LeftToTc);
                     }
-                    work.arrival.entry = *entry;
-                    if usage.contains(AddressUse::HOST)
-                        // SAFETY: the value is one word.
+                    scratch.classification.frontend = *entry;
+                    if usage.contains(AddressRoles::HOST)
+                        // SAFETY: the value is one word, so it cannot be torn.
                         && let Some(node_port) = unsafe { NODE_PORTS.get(frontend) }
                     {
-                        work.arrival.node_port = *node_port;
+                        scratch.classification.node_port = *node_port;
                     }
-                    return Ok(Step::Find.next());
+                    return Ok(Step::LookupFlow.without_verdict());
                 }
             }
             if ctx.hook != Hook::Xdp
-                && usage != AddressUse::LOCAL_BACKEND
-                && let Some(plan) = host_flow::track_inbound(ctx, headers, false, work)
+                && usage != AddressRoles::LOCAL_BACKEND
+                && let Some(plan) = host_flow::track_inbound(ctx, headers, false, scratch)
             {
                 return plan;
             }
-            // TC sees there what XDP has sent to a backend, too.
-            let first = ctx.hook == Hook::Xdp && rewrites || ctx.is_first();
-            if usage.contains(AddressUse::LOCAL_BACKEND) && first {
-                return Ok(Step::Bypass.next());
+            // Only the first hook may treat this as a direct packet, because TC also sees packets
+            // that XDP has translated to a pod IP.
+            let is_first_hook =
+                ctx.hook == Hook::Xdp && can_rewrite || ctx.is_tc_without_native_xdp();
+            if usage.contains(AddressRoles::LOCAL_BACKEND) && is_first_hook {
+                return Ok(Step::HandlePodIp.without_verdict());
             }
         }
-        Payload::Error if !rewrites => return Err(Verdict::LeftToTc),
-        Payload::Error => return Ok(Step::FindQuoted.next()),
-        Payload::Echo if usage.contains(AddressUse::PINGED) => {
-            if !rewrites {
+        PayloadKind::IcmpError if !can_rewrite => return Err(Verdict::LeftToTc),
+        PayloadKind::IcmpError => return Ok(Step::LookupQuotedFlow.without_verdict()),
+        PayloadKind::EchoRequest if usage.contains(AddressRoles::ANSWERS_PING) => {
+            if !can_rewrite {
                 return Err(Verdict::LeftToTc);
             }
             if !is_unicast(&headers.tuple.src) {
                 return Err(Verdict::RefusalSuppressed);
             }
-            return Ok(Step::Echo.with(Verdict::EchoReply));
+            return Ok(Step::SendEchoReply.with_verdict(Verdict::EchoReply));
         }
         _ => {}
     }
-    Err(unserved(usage, headers.payload.dropped()))
+    Err(no_service_verdict(usage, headers.payload.drop_verdict()))
 }
 
-/// Decides over a packet that leaves: the reply of a local backend becomes the VIP's.
+/// Classifies an outgoing packet, and plans reverse NAT if it is a reply from a local backend.
 #[inline(always)]
-pub fn egress(ctx: Context<'_>, headers: &mut Headers, work: &mut Work) -> Result<Plan, Verdict> {
-    let now = flow::now();
-    if headers.payload == Payload::Error {
-        if !ctx.has_tag(Tag::Inspected)
-            && let Some(plan) = host_flow::plan_outbound_error(headers, now, work)
+pub fn classify_egress(
+    ctx: Context<'_>,
+    headers: &mut Headers,
+    scratch: &mut Scratch,
+) -> Result<PacketPlan, Verdict> {
+    let now = flow::current_tick();
+    if headers.payload == PayloadKind::IcmpError {
+        if !ctx.has_flag(TcIndexFlag::SkipHostTracking)
+            && let Some(plan) = host_flow::plan_outbound_error(headers, now, scratch)
         {
             return Ok(plan);
         }
-        return icmp::outbound(headers, work);
+        return icmp::plan_outbound_icmp_error(headers, scratch);
     }
-    if headers.payload != Payload::Ports || !fragment::find(headers, now) {
+    if headers.payload != PayloadKind::Ports || !fragment::fill_in_ports(headers, now) {
         return Err(Verdict::NotOurs);
     }
-    let Some(primary) = pod_ip::primary(&headers.tuple) else {
-        work.from_stack = (headers.fragment != Fragment::Later).into();
+    let Some(rev_nat) = pod_ip::lookup_stateless_rev_nat(&headers.tuple) else {
+        scratch.may_be_host_flow = (headers.fragment != FragmentKind::Later).into();
         return Err(Verdict::NotOurs);
     };
-    if let Some((service, backend)) = flow::find_reply(headers, now, &mut work.to) {
-        if path_probe::has(work.to.dst_port) {
+    if let Some((service, backend)) = flow::lookup_reply_flow(headers, now, &mut scratch.translated)
+    {
+        if path_probe::is_probe_port(scratch.translated.dst_port) {
             return Err(Verdict::EchoReply);
         }
-        counters::reply(service, backend, headers.frame_len());
+        counters::add_reply_packet(service, backend, headers.frame_len());
     } else {
-        if !pod_ip::restores(primary) || pod_ip::is_known(&headers.tuple) {
+        if !pod_ip::is_stateless_rev_nat_active(rev_nat) || pod_ip::has_pod_ip_flow(&headers.tuple)
+        {
             return Err(Verdict::NotOurs);
         }
-        if headers.opens() {
-            // The backend is a client here, by a port that it serves.
-            pod_ip::record(&headers.tuple, headers.tcp_flags, now);
+        if headers.is_initial_syn() {
+            // The backend is opening a connection as a client, from a port that it also serves.
+            pod_ip::update_pod_ip_flow(&headers.tuple, headers.tcp_flags, now);
             return Err(Verdict::NotOurs);
         }
-        counters::reply(primary.service, primary.backend, headers.frame_len());
-        work.to = headers.tuple;
-        work.to.src = primary.addr;
-        work.to.src_port = primary.port;
+        counters::add_reply_packet(rev_nat.service, rev_nat.backend, headers.frame_len());
+        scratch.translated = headers.tuple;
+        scratch.translated.src = rev_nat.addr;
+        scratch.translated.src_port = rev_nat.port;
     }
-    fragment::record(headers, now);
-    Ok(Step::Deliver.with(Verdict::ReplyLocal))
+    fragment::cache_ports(headers, now);
+    Ok(Step::RewriteAndPass.with_verdict(Verdict::ReplyLocal))
 }

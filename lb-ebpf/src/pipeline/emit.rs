@@ -1,4 +1,4 @@
-//! Plan → what leaves: the packet is changed and sent, or made the answer to itself.
+//! Execution of a plan: the packet is rewritten and sent, or turned into a response to its sender.
 
 use lb_common::{Hook, Mode, Verdict};
 
@@ -6,80 +6,86 @@ use crate::{
     forward::{fib, gue, next_hop_cache},
     packet::{
         frame::Frame,
-        headers::{Headers, Payload},
+        headers::{Headers, PayloadKind},
     },
     pipeline::stage,
     support::{
-        plan::{Plan, Step},
-        scratch::Work,
+        plan::{PacketPlan, Step},
+        scratch::Scratch,
         trace,
     },
 };
 
-/// Carries out a plan; the hook's action is then in `action`. An error is the verdict on a packet
-/// that is not sent.
+/// Executes a plan and stores the XDP or TC action in `action`. `Err` holds the verdict for a
+/// packet that is not sent.
 #[inline(always)]
-pub fn emit<F: Frame>(frame: &mut F, plan: Plan, action: &mut i32) -> Result<Verdict, Verdict> {
-    // As the stages have left them: no reference to them lives while one runs.
-    let (headers, work) = (Headers::of(F::HOOK)?, Work::of(F::HOOK)?);
-    let refuses = matches!(plan.step, Step::Refuse | Step::TooBig);
-    let sent_on = refuses && !headers.is_tagged() && frame.context().is_sent_on();
-    if sent_on {
-        fib::way_back(frame.context(), headers, work)?;
+pub fn execute_plan<F: Frame>(
+    frame: &mut F,
+    plan: PacketPlan,
+    action: &mut i32,
+) -> Result<Verdict, Verdict> {
+    // Look up the scratch memory again: no reference to it may be held while a stage runs.
+    let (headers, scratch) = (Headers::for_hook(F::HOOK)?, Scratch::for_hook(F::HOOK)?);
+    let is_error_response = matches!(plan.step, Step::Refuse | Step::SendPacketTooBig);
+    let needs_route_to_client =
+        is_error_response && !headers.has_vlan_tag() && frame.context().is_forwarded_by_peer();
+    if needs_route_to_client {
+        fib::route_response_to_client(frame.context(), headers, scratch)?;
     }
     match plan.step {
-        Step::Deliver | Step::Send => {
-            let hop = plan.step == Step::Send;
-            work.restored = (F::HOOK == Hook::TcEgress).into();
-            if headers.payload == Payload::Error {
-                stage::make(frame, headers, work, plan)?;
+        Step::RewriteAndPass | Step::RewriteAndForward => {
+            let decrement_ttl = plan.step == Step::RewriteAndForward;
+            scratch.rev_nat_applied = (F::HOOK == Hook::TcEgress).into();
+            if headers.payload == PayloadKind::IcmpError {
+                stage::build_control_packet(frame, headers, scratch, plan)?;
             } else {
-                trace::rewritten(&work.to);
-                stage::rewrite(frame, headers, work, hop)?;
+                trace::record_translated_tuple(&scratch.translated);
+                stage::rewrite_packet(frame, headers, scratch, decrement_ttl)?;
                 if F::HOOK == Hook::TcEgress {
-                    gue::limit(frame, headers);
+                    gue::clamp_mss_for_tunnel(frame, headers);
                 }
             }
-            if !hop {
+            if !decrement_ttl {
                 *action = F::PASS;
                 if F::HOOK == Hook::TcIngress {
-                    *action = stage::enter(frame.context()).unwrap_or(F::PASS);
+                    *action = stage::try_redirect_to_pod(frame.context()).unwrap_or(F::PASS);
                 }
                 return Ok(plan.verdict);
             }
-            frame.untag(headers)?;
-            let link = [work.fib.dmac, work.fib.smac];
-            *action = frame.send(work.fib.ifindex, link)?;
+            frame.pop_vlan_tags(headers)?;
+            let macs = [scratch.fib.dmac, scratch.fib.smac];
+            *action = frame.send_to_next_hop(scratch.fib.ifindex, macs)?;
             if F::HOOK == Hook::Xdp && plan.verdict == Verdict::ForwardNat {
-                next_hop_cache::learn(frame.context().ifindex, Mode::Nat, work);
+                next_hop_cache::cache_backend_next_hop(frame.context().ifindex, Mode::Nat, scratch);
             }
             return Ok(plan.verdict);
         }
-        Step::Tunnel | Step::Halves => {
-            frame.untag(headers)?;
-            if F::HOOK == Hook::TcIngress && plan.step == Step::Halves {
-                stage::halve(frame.context())?;
+        Step::Encapsulate | Step::FragmentAndEncapsulate => {
+            frame.pop_vlan_tags(headers)?;
+            if F::HOOK == Hook::TcIngress && plan.step == Step::FragmentAndEncapsulate {
+                stage::fragment_ipv4(frame.context())?;
             }
-            stage::wrap(frame.context())?;
-            *action = frame.send(work.fib.ifindex, [work.fib.dmac, work.fib.smac])?;
+            stage::encap(frame.context())?;
+            *action = frame
+                .send_to_next_hop(scratch.fib.ifindex, [scratch.fib.dmac, scratch.fib.smac])?;
             if F::HOOK == Hook::Xdp && plan.verdict == Verdict::ForwardDsr {
-                next_hop_cache::learn_tunnel(frame.context().ifindex, work);
+                next_hop_cache::cache_tunnel_next_hop(frame.context().ifindex, scratch);
             }
             return Ok(plan.verdict);
         }
-        Step::HandOver | Step::GiveBack => {
-            frame.untag(headers)?;
-            work.link = [work.fib.dmac, work.fib.smac];
-            *action = frame.hand_over(work.fib.ifindex, &work.link)?;
+        Step::ForwardDsr | Step::ForwardToPreviousOwner => {
+            frame.pop_vlan_tags(headers)?;
+            scratch.macs = [scratch.fib.dmac, scratch.fib.smac];
+            *action = frame.send_with_macs(scratch.fib.ifindex, &scratch.macs)?;
             if F::HOOK == Hook::Xdp && plan.verdict == Verdict::ForwardDsr {
-                next_hop_cache::learn(frame.context().ifindex, Mode::Dsr, work);
+                next_hop_cache::cache_backend_next_hop(frame.context().ifindex, Mode::Dsr, scratch);
             }
             return Ok(plan.verdict);
         }
-        _ => stage::make(frame, headers, work, plan)?,
+        _ => stage::build_control_packet(frame, headers, scratch, plan)?,
     }
-    *action = if sent_on {
-        frame.send(work.fib.ifindex, [work.fib.dmac, work.fib.smac])?
+    *action = if needs_route_to_client {
+        frame.send_to_next_hop(scratch.fib.ifindex, [scratch.fib.dmac, scratch.fib.smac])?
     } else {
         frame.send_back()
     };

@@ -1,455 +1,523 @@
-//! The short way of most packets: those for nobody here, and those of flows that their slot or their
-//! record says all about. Whatever is not plain takes the long way, which comes to the same.
+//! The fast path. Handles packets that are not for a service, and packets of established flows that
+//! need only a slot or flow table lookup. All other packets take the slow path, which must give the
+//! same result.
 
 use aya_ebpf::{bindings::xdp_action, programs::TcContext};
 use lb_common::{
-    Addr, Backend, BackendId, Entry, Flow, FlowState, Frontend, Hook, Mode, Near, Port, Verdict,
-    device::{handing, is_handed},
+    Addr, Backend, BackendId, CachedDevice, Flow, FlowState, Frontend, FrontendValue, Hook, Mode,
+    Port, Verdict,
+    device::{packed_dsr_source_mac, packed_mac_has_dsr_marker},
     filter,
-    frontend_cache::{Found, Place},
+    frontend_cache::{CacheLookup, FrontendCacheKey},
     next_hop, path_probe, tunnel,
 };
 
 use crate::{
     conntrack::{entry, flow, host_flow, pod_ip, reply_filter, table},
     forward::{fib, next_hop_cache, offload},
-    maps::{FILTER, FLOWS, FRONTENDS, NEAR, NEAR_FRONTENDS, NEAR_SOURCES},
+    maps::{ADDRESS_FILTER, DEVICE_CACHE, FLOWS, FRONTEND_CACHE, FRONTENDS, SNAT_ADDRS},
     packet::{
-        frame::{Context, Frame, Tag},
+        frame::{Context, Frame, TcIndexFlag},
         headers::Headers,
-        simple::{Network, Plain, network, transport},
-        view::View,
+        simple::{SimpleIpHeader, SimplePacket, parse_ip_header, parse_l4_header},
+        view::PacketView,
     },
     service::slots,
-    support::{block, counters, scratch::Work},
+    support::{block, counters, scratch::Scratch},
 };
 
-/// In place of an action: [`wrap`] is to follow.
-pub const WRAP: u32 = 0xfe;
+/// A pseudo-action of the XDP fast path: the caller must run [`encap_and_transmit`] next.
+pub const ACTION_ENCAP: u32 = 0xfe;
 
-/// How a packet goes on.
-struct Course {
-    id: BackendId,
+/// The backend and forwarding mode that the fast path has chosen for a packet.
+struct ForwardingDecision {
+    backend_id: BackendId,
     backend: &'static Backend,
     mode: Mode,
-    /// The client's port as a backend on this node sees it.
-    port: Port,
+    /// The client's source port as a local backend sees it.
+    client_port: Port,
 }
 
-/// What comes in at XDP: its action if this is all about it.
+/// Runs the XDP fast path. Returns the XDP action, or `None` if the packet needs the slow path.
 #[inline(always)]
-pub fn run(ctx: Context<'_>) -> Option<u32> {
-    let network = network(ctx)?;
-    if is_others(Hook::Xdp, &network.dst) {
-        counters::verdict(Hook::Xdp, Verdict::NotOurs, network.end as u64);
+pub fn fast_xdp(ctx: Context<'_>) -> Option<u32> {
+    let network = parse_ip_header(ctx)?;
+    if is_unrelated_address(Hook::Xdp, &network.dst) {
+        counters::add_verdict(Hook::Xdp, Verdict::NotOurs, network.end_offset as u64);
         return Some(xdp_action::XDP_PASS);
     }
-    let packet = transport(ctx.view, &network)?;
-    let own = mac(ctx.view, 0)?;
-    let near = block::entry(&NEAR, ctx.ifindex % Near::LEN as u32)?;
-    if packet.ttl <= 1 || !near.takes(ctx.ifindex, own) {
+    let packet = parse_l4_header(ctx.view, &network)?;
+    let own_mac = read_mac(ctx.view, 0)?;
+    let device = block::read_element(&DEVICE_CACHE, ctx.ifindex % CachedDevice::LEN as u32)?;
+    if packet.ttl <= 1 || !device.is_native_xdp_with_mac(ctx.ifindex, own_mac) {
         return None;
     }
     let tuple = &packet.tuple;
     let frontend = Frontend::new(tuple.dst, tuple.dst_port, tuple.protocol);
-    let Some(entry) = entry(&frontend) else {
-        return answer(ctx, &packet, own);
+    let Some(frontend_value) = lookup_frontend(&frontend) else {
+        return rev_nat_remote_reply(ctx, &packet, own_mac);
     };
-    if !entry.is_plain() {
+    if !frontend_value.needs_no_extra_checks() {
         return None;
     }
-    let course = match by_slot(&packet, entry) {
-        Some(course) => course,
-        None => by_record(&packet, entry)?,
+    let decision = match decide_by_slot(&packet, frontend_value) {
+        Some(decision) => decision,
+        None => decide_by_flow_entry(&packet, frontend_value)?,
     };
-    let Course {
-        id,
+    let ForwardingDecision {
+        backend_id,
         backend,
         mode,
-        port,
-    } = course;
+        client_port,
+    } = decision;
     let (action, verdict) = match mode {
         Mode::Dsr => (
-            hand_over(ctx, &packet, (id, backend), own)?,
+            dsr_forward(ctx, &packet, (backend_id, backend), own_mac)?,
             Verdict::ForwardDsr,
         ),
-        Mode::Local if packet.redirect(ctx.view, port, backend) => {
+        Mode::Local if packet.rewrite_to_local_backend(ctx.view, client_port, backend) => {
             (xdp_action::XDP_PASS, Verdict::ForwardLocal)
         }
-        Mode::Nat => (send(ctx, &packet, id, own)?, Verdict::ForwardNat),
+        Mode::Nat => (
+            nat_forward(ctx, &packet, backend_id, own_mac)?,
+            Verdict::ForwardNat,
+        ),
         Mode::Local => return None,
     };
-    let bytes = packet.end as u64;
-    counters::verdict(Hook::Xdp, verdict, bytes);
-    counters::request(entry.service(), id, bytes);
-    if packet.opens() {
-        counters::flow(entry.service(), id);
+    let bytes = packet.end_offset as u64;
+    counters::add_verdict(Hook::Xdp, verdict, bytes);
+    counters::add_request_packet(frontend_value.service(), backend_id, bytes);
+    if packet.is_initial_syn() {
+        counters::add_flow(frontend_value.service(), backend_id);
     }
     Some(action)
 }
 
-/// Sends a packet inside another one, by the link addresses that its frame has now; gives the action.
+/// Encapsulates the packet in GUE, keeping the MAC addresses already written to the frame. Returns
+/// the XDP action.
 #[inline(always)]
-pub fn wrap<F: Frame>(frame: &mut F) -> Option<u32> {
-    let link: [u32; 3] = frame.context().view.load(0)?;
-    let (headers, work) = (Headers::of(F::HOOK).ok()?, Work::of(F::HOOK).ok()?);
-    crate::forward::gue::wrap(frame, headers, work).ok()?;
-    frame.store(0, link).ok()?;
+pub fn encap_and_transmit<F: Frame>(frame: &mut F) -> Option<u32> {
+    let macs: [u32; 3] = frame.context().view.load(0)?;
+    let (headers, scratch) = (
+        Headers::for_hook(F::HOOK).ok()?,
+        Scratch::for_hook(F::HOOK).ok()?,
+    );
+    crate::forward::gue::encap(frame, headers, scratch).ok()?;
+    frame.write_bytes_at(0, macs).ok()?;
     Some(xdp_action::XDP_TX)
 }
 
-/// The way to the service of a frontend.
+/// Looks up a frontend in the direct-mapped cache, and falls back to the `FRONTENDS` hash map if
+/// several frontends share the cache entry.
 #[inline(always)]
-fn entry(frontend: &Frontend) -> Option<Entry> {
-    let place = Place::new(frontend);
-    match block::entry(&NEAR_FRONTENDS, place.index)?.find(&place) {
-        Found::Entry(entry) => Some(entry),
-        // SAFETY: the value is one word.
-        Found::Shared => unsafe { FRONTENDS.get(frontend) }.copied(),
-        Found::Nothing => None,
+fn lookup_frontend(frontend: &Frontend) -> Option<FrontendValue> {
+    let cache_key = FrontendCacheKey::new(frontend);
+    match block::read_element(&FRONTEND_CACHE, cache_key.index)?.lookup(&cache_key) {
+        CacheLookup::Hit(value) => Some(value),
+        // SAFETY: the value is one word, so it cannot be torn.
+        CacheLookup::Collision => unsafe { FRONTENDS.get(frontend) }.copied(),
+        CacheLookup::Absent => None,
     }
 }
 
-/// How a packet goes whose slot says all about it.
+/// Chooses the backend from the packet's Maglev slot alone. Returns `None` if the flow may have a
+/// flow entry or needs one.
 #[inline(always)]
-fn by_slot(packet: &Plain, entry: Entry) -> Option<Course> {
-    let place = slots::fixed(&packet.tuple, slots::table(entry.service()));
-    if !place.slot.is_settled() || host_flow::is_adopted(&packet.tuple) {
+fn decide_by_slot(packet: &SimplePacket, frontend: FrontendValue) -> Option<ForwardingDecision> {
+    let hashed = slots::hashed_slot(&packet.tuple, slots::lookup_slot_table(frontend.service()));
+    if !hashed.slot.is_stateless() || host_flow::may_be_adopted_from_conntrack(&packet.tuple) {
         return None;
     }
-    let id = place.slot.current();
-    let backend = flow::backend(id)?;
+    let backend_id = hashed.slot.current();
+    let backend = flow::lookup_backend(backend_id)?;
     let mode = backend.mode();
-    let unrecorded = match mode {
+    let is_stateless = match mode {
         Mode::Dsr => true,
-        // Not even that is looked up which may be a record of another flow.
+        // If the reply filter matches, use the flow table, even though the match may come from
+        // another flow.
         Mode::Local => {
             packet.is_tcp()
-                && !packet.opens()
-                && flow::is_restored(backend, entry, &packet.tuple)
-                && !reply_filter::may_be(&packet.tuple)
+                && !packet.is_initial_syn()
+                && flow::uses_stateless_rev_nat(backend, frontend, &packet.tuple)
+                && !reply_filter::may_have_entry(&packet.tuple)
         }
         Mode::Nat => false,
     };
-    unrecorded.then_some(Course {
-        id,
+    is_stateless.then_some(ForwardingDecision {
+        backend_id,
         backend,
         mode,
-        port: packet.tuple.src_port,
+        client_port: packet.tuple.src_port,
     })
 }
 
-/// How one goes that changes nothing in what its record says, but for how long that counts. By
-/// `nat` it is in [`Work::to`] as the backend shall see it.
+/// Chooses the backend from the packet's flow entry and refreshes the entry's timeout. Returns
+/// `None` if there is no live entry or the packet would change the flow's state. In `nat` mode,
+/// stores the translated tuple in [`Scratch::translated`].
 #[inline(always)]
-fn by_record(packet: &Plain, entry: Entry) -> Option<Course> {
-    if packet.turns() {
+fn decide_by_flow_entry(
+    packet: &SimplePacket,
+    frontend: FrontendValue,
+) -> Option<ForwardingDecision> {
+    if packet.changes_tcp_state() {
         return None;
     }
-    let now = flow::now();
-    let found = table::find(&FLOWS, &table::key(&packet.tuple))?;
-    let flow = Flow::read(found.cell);
+    let now = flow::current_tick();
+    let found = table::find_entry(&FLOWS, &table::flow_key(&packet.tuple))?;
+    let flow = Flow::from_entry(found.entry);
     if flow.is_expired(now) || flow.state.is_closing() {
         return None;
     }
     let backend = match packet.is_tcp() {
-        true => flow::backend(flow.backend)?,
-        false => flow::answering_backend(flow.backend)?,
+        true => flow::lookup_backend(flow.backend)?,
+        false => flow::lookup_healthy_backend(flow.backend)?,
     };
-    let mode = flow::mode(backend, flow.state);
+    let mode = flow::effective_mode(backend, flow.state);
     if mode == Mode::Nat {
-        // A flow to a peer may go by another way than what is handed over to it.
-        if backend.mode() != Mode::Nat || flow.source == 0 {
+        // A NAT flow to a `dsr` backend may have a different next hop from the one cached for DSR.
+        if backend.mode() != Mode::Nat || flow.snat_addr_index == 0 {
             return None;
         }
-        let to = &mut Work::of(Hook::Xdp).ok()?.to;
-        flow::redirect(to, &packet.tuple, backend, Mode::Nat);
-        let source = block::entry(&NEAR_SOURCES, flow.source.into())?;
-        to.src = source.by_words();
-        to.src_port = flow.port;
+        let translated = &mut Scratch::for_hook(Hook::Xdp).ok()?.translated;
+        flow::dnat_tuple(translated, &packet.tuple, backend, Mode::Nat);
+        let source = block::read_element(&SNAT_ADDRS, flow.snat_addr_index.into())?;
+        translated.src = source.copy_by_words();
+        translated.src_port = flow.snat_port;
     }
-    let nat = flow.state.has(FlowState::NAT);
-    let restored = !nat && flow::is_restored(backend, entry, &packet.tuple);
-    let state = flow::seen(flow.state, packet.flags, mode == Mode::Dsr || restored);
+    let is_nat = flow.state.contains(FlowState::NAT);
+    let stateless_rev_nat =
+        !is_nat && flow::uses_stateless_rev_nat(backend, frontend, &packet.tuple);
+    let state = flow::state_after_client_packet(
+        flow.state,
+        packet.tcp_flags,
+        mode == Mode::Dsr || stateless_rev_nat,
+    );
     if state != flow.state {
         return None;
     }
-    flow::refresh(found, state, packet.is_tcp(), now);
-    Some(Course {
-        id: flow.backend,
+    flow::refresh_flow(found, state, packet.is_tcp(), now);
+    Some(ForwardingDecision {
+        backend_id: flow.backend,
         backend,
         mode,
-        port: if nat {
-            flow.port
+        client_port: if is_nat {
+            flow.snat_port
         } else {
             packet.tuple.src_port
         },
     })
 }
 
-/// A packet that is for no frontend: the reply of a backend elsewhere becomes its frontend's.
+/// Applies reverse NAT to a reply from a remote backend and sends it to the client. Called for
+/// packets that match no frontend. Returns `None` if the packet needs the slow path.
 #[inline(always)]
-fn answer(ctx: Context<'_>, packet: &Plain, own: u64) -> Option<u32> {
-    let is_wrapped = packet.tuple.dst_port == tunnel::PORT;
-    if packet.turns() || is_wrapped || is_handed(mac(ctx.view, 6)?) {
+fn rev_nat_remote_reply(ctx: Context<'_>, packet: &SimplePacket, own_mac: u64) -> Option<u32> {
+    let is_gue = packet.tuple.dst_port == tunnel::PORT;
+    if packet.changes_tcp_state() || is_gue || packed_mac_has_dsr_marker(read_mac(ctx.view, 6)?) {
         return None;
     }
-    let answer = entry::answer(&packet.tuple)?;
-    let now = flow::now();
-    if !answer.is_fresh(now) {
-        let (found, _) = entry::find_reply(&packet.tuple)?;
-        let flow = Flow::read(found.cell);
-        let state = flow.state.after_backend(packet.flags);
+    let reply_entry = entry::find_reply_entry(&packet.tuple)?;
+    let now = flow::current_tick();
+    if !reply_entry.was_recently_refreshed(now) {
+        let (found, _) = entry::find_flow_by_reply(&packet.tuple)?;
+        let flow = Flow::from_entry(found.entry);
+        let state = flow.state.after_backend_packet(packet.tcp_flags);
         if flow.is_expired(now) || flow.state.is_closing() || state != flow.state {
             return None;
         }
-        if flow::refresh(found, state, packet.is_tcp(), now) {
-            answer.note(now, state, packet.is_tcp());
+        if flow::refresh_flow(found, state, packet.is_tcp(), now) {
+            reply_entry.mark_refreshed(now, state, packet.is_tcp());
         }
     }
-    let work = Work::of(Hook::Xdp).ok()?;
-    let reply = answer.reply;
-    work.to = reply.from.reversed();
-    work.hop = work.to.dst;
+    let scratch = Scratch::for_hook(Hook::Xdp).ok()?;
+    let reply = reply_entry.reply;
+    scratch.translated = reply.client_tuple.reversed();
+    scratch.route_dst = scratch.translated.dst;
     let (service, backend) = (reply.service, reply.backend);
-    // Not by nat: its destination is its client as it is.
-    if !answer.is_still() || work.to.dst.difference(&packet.tuple.dst) == 0 {
+    // If the destination is already the client's address, the flow does not use SNAT.
+    if !reply_entry.is_still_valid()
+        || scratch.translated.dst.differing_bits(&packet.tuple.dst) == 0
+    {
         return None;
     }
-    let hop = next_hop_cache::to_client(ctx, packet, work)?;
-    if !packet.send(ctx.view, &work.to) || !link(ctx.view, hop, own) {
+    let next_hop_mac = next_hop_cache::client_next_hop_mac(ctx, packet, scratch)?;
+    if !packet.rewrite_and_decrement_ttl(ctx.view, &scratch.translated)
+        || !write_macs(ctx.view, next_hop_mac, own_mac)
+    {
         return None;
     }
-    let bytes = packet.end as u64;
-    counters::verdict(Hook::Xdp, Verdict::ReplyNat, bytes);
-    counters::reply(service, backend, bytes);
+    let bytes = packet.end_offset as u64;
+    counters::add_verdict(Hook::Xdp, Verdict::ReplyNat, bytes);
+    counters::add_reply_packet(service, backend, bytes);
     Some(xdp_action::XDP_TX)
 }
 
-/// The action for a packet at TC ingress that is for nobody here, or for a pod that it goes to past the
-/// stack; it is counted then.
+/// Runs the TC ingress fast path: passes a packet that is not for a service, or redirects it to a
+/// local pod past the host stack. Counts the packet and returns the TC action, or returns `None`
+/// for the slow path.
 #[inline(always)]
-pub fn come<F: Frame>(frame: &mut F) -> Option<i32> {
-    let network = network(frame.context())?;
-    let action = match enter_by(frame, &network) {
+pub fn fast_tc_ingress<F: Frame>(frame: &mut F) -> Option<i32> {
+    let network = parse_ip_header(frame.context())?;
+    let action = match redirect_parsed_to_pod(frame, &network) {
         Some(action) => action,
-        None if is_others(Hook::TcIngress, &network.dst) => F::PASS,
+        None if is_unrelated_address(Hook::TcIngress, &network.dst) => F::PASS,
         None => return None,
     };
-    counters::verdict(Hook::TcIngress, Verdict::NotOurs, network.end as u64);
+    counters::add_verdict(Hook::TcIngress, Verdict::NotOurs, network.end_offset as u64);
     Some(action)
 }
 
-/// Sends what is for a backend on this node to it past the stack, if it may; gives the action.
+/// Redirects a packet to a local backend's pod, bypassing the host stack. Returns the TC action, or
+/// `None` if the flow may not bypass the stack.
 #[inline(always)]
-pub fn enter<F: Frame>(frame: &mut F) -> Option<i32> {
-    let network = network(frame.context())?;
-    enter_by(frame, &network)
+pub fn redirect_to_pod<F: Frame>(frame: &mut F) -> Option<i32> {
+    let network = parse_ip_header(frame.context())?;
+    redirect_parsed_to_pod(frame, &network)
 }
 
 #[inline(always)]
-fn enter_by<F: Frame>(frame: &mut F, network: &Network) -> Option<i32> {
-    if !offload::is_on() || network.ttl <= 1 || is_others(Hook::TcEgress, &network.dst) {
+fn redirect_parsed_to_pod<F: Frame>(frame: &mut F, network: &SimpleIpHeader) -> Option<i32> {
+    if !offload::is_host_bypass_enabled()
+        || network.ttl <= 1
+        || is_unrelated_address(Hook::TcEgress, &network.dst)
+    {
         return None;
     }
-    let packet = transport(frame.context().view, network)?;
-    let exit = offload::exit(frame.context(), &packet)?;
-    frame.hop(network.dst.family(), network.ttl).ok()?;
-    Some(offload::deliver(exit.ifindex))
+    let packet = parse_l4_header(frame.context().view, network)?;
+    let next_hop = offload::lookup_bypass_next_hop(frame.context(), &packet)?;
+    frame
+        .decrement_ttl(network.dst.family(), network.ttl)
+        .ok()?;
+    Some(offload::redirect_to_veth_peer(next_hop.ifindex))
 }
 
-/// Whether a packet that came in without a link header is for nobody here.
+/// Returns whether a packet received on an L3 interface is certainly not addressed to Naru, and can
+/// pass without further processing.
 #[inline(always)]
-pub fn passes_bare(ctx: &TcContext) -> bool {
-    // SAFETY: of this run's context, and nothing moves the packet before the view ends.
-    let view = unsafe { View::new(ctx.data(), ctx.data_end()) };
+pub fn is_unrelated_l3_packet(ctx: &TcContext) -> bool {
+    // SAFETY: the pointers come from this program's context, and no helper moves the packet while
+    // the view is alive.
+    let view = unsafe { PacketView::new(ctx.data(), ctx.data_end()) };
     let version = view.load::<u8>(0).unwrap_or_default() >> 4;
     let dst = match version {
         4 => view.load(16).map(Addr::from_v4_word),
         6 => view.load(24).map(Addr::from_words),
         _ => None,
     };
-    dst.is_some_and(|dst| is_others(Hook::Xdp, &dst))
+    dst.is_some_and(|dst| is_unrelated_address(Hook::Xdp, &dst))
 }
 
 /// The next step for a packet after the fast path of TC egress.
-pub enum Egress {
-    /// The packet leaves.
+pub enum EgressStep {
+    /// Transmit the packet without further processing.
     Pass = 1,
-    /// The packet is a restored reply, whose route is to be checked or learned.
+    /// The packet is a reply after reverse NAT. Its route must be checked against policy rules, or
+    /// learned for host bypass.
     CheckRoute = 2,
-    /// The packet is the stack's, from an address that Naru may use too.
-    Track = 3,
+    /// The host sent the packet from an address that Naru also uses, so its connection must be
+    /// tracked.
+    TrackHostFlow = 3,
 }
 
-/// Handles a packet at TC egress, and restores it if it is a local backend's reply. Returns `None` if
-/// it needs the slow path.
+/// Runs the TC egress fast path, which applies reverse NAT to replies from local backends. Returns
+/// `None` if the packet needs the slow path.
 #[inline(always)]
-pub fn reply<F: Frame>(frame: &mut F) -> Option<Egress> {
-    let network = network(frame.context())?;
-    if is_others(Hook::TcEgress, &network.src) {
-        // The filter of XDP holds every address that Naru uses.
-        let tracks =
-            !frame.context().has_tag(Tag::Inspected) && !is_others(Hook::Xdp, &network.src);
-        if tracks {
-            let packet = transport(frame.context().view, &network)?;
-            packet.describe(Headers::of(Hook::TcEgress).ok()?);
-            Work::of(Hook::TcEgress).ok()?.from_stack = 1;
+pub fn fast_tc_egress<F: Frame>(frame: &mut F) -> Option<EgressStep> {
+    let network = parse_ip_header(frame.context())?;
+    if is_unrelated_address(Hook::TcEgress, &network.src) {
+        // The XDP address filter contains every address that Naru uses.
+        let needs_tracking = !frame.context().has_flag(TcIndexFlag::SkipHostTracking)
+            && !is_unrelated_address(Hook::Xdp, &network.src);
+        if needs_tracking {
+            let packet = parse_l4_header(frame.context().view, &network)?;
+            packet.copy_to_headers(Headers::for_hook(Hook::TcEgress).ok()?);
+            Scratch::for_hook(Hook::TcEgress).ok()?.may_be_host_flow = 1;
         }
-        counters::verdict(Hook::TcEgress, Verdict::NotOurs, network.end as u64);
-        return Some(if tracks { Egress::Track } else { Egress::Pass });
+        counters::add_verdict(Hook::TcEgress, Verdict::NotOurs, network.end_offset as u64);
+        return Some(if needs_tracking {
+            EgressStep::TrackHostFlow
+        } else {
+            EgressStep::Pass
+        });
     }
-    let packet = transport(frame.context().view, &network)?;
-    if packet.turns() {
-        offload::forget(&packet);
+    let packet = parse_l4_header(frame.context().view, &network)?;
+    if packet.changes_tcp_state() {
+        offload::clear_bypass_entry_on_syn(&packet);
     }
-    restore(frame, &packet, false)?;
-    Some(match offload::is_on() || fib::is_by_source() {
-        true => Egress::CheckRoute,
-        false => Egress::Pass,
-    })
+    rev_nat_local_reply(frame, &packet, false)?;
+    Some(
+        match offload::is_host_bypass_enabled() || fib::has_policy_routing_rules() {
+            true => EgressStep::CheckRoute,
+            false => EgressStep::Pass,
+        },
+    )
 }
 
-/// Something if a local backend's reply has become its frontend's, on its next hop if `hop`.
+/// Rewrites the source of a local backend's reply to its frontend, and decrements the TTL if
+/// requested. Returns `None` if the fast path cannot translate the packet.
 #[inline(always)]
-fn restore<F: Frame>(frame: &mut F, packet: &Plain, hop: bool) -> Option<()> {
-    // By a connection that it opens itself the backend is a client.
-    if packet.opens() {
+fn rev_nat_local_reply<F: Frame>(
+    frame: &mut F,
+    packet: &SimplePacket,
+    decrement_ttl: bool,
+) -> Option<()> {
+    // A SYN means that the backend is opening a connection of its own, as a client.
+    if packet.is_initial_syn() {
         return None;
     }
-    let primary = pod_ip::primary(&packet.tuple)?;
-    let headers = Headers::of(F::HOOK).ok()?;
-    packet.describe(headers);
-    let (mut service, mut backend) = (primary.service, primary.backend);
-    let mut to = packet.tuple;
-    if reply_filter::may_be(&packet.tuple) {
-        (service, backend) = flow::find_reply(headers, flow::now(), &mut to)?;
-        if path_probe::has(to.dst_port) {
+    let rev_nat = pod_ip::lookup_stateless_rev_nat(&packet.tuple)?;
+    let headers = Headers::for_hook(F::HOOK).ok()?;
+    packet.copy_to_headers(headers);
+    let (mut service, mut backend) = (rev_nat.service, rev_nat.backend);
+    let mut translated = packet.tuple;
+    if reply_filter::may_have_entry(&packet.tuple) {
+        (service, backend) =
+            flow::lookup_reply_flow(headers, flow::current_tick(), &mut translated)?;
+        if path_probe::is_probe_port(translated.dst_port) {
             return None;
         }
-    } else if packet.is_tcp() && pod_ip::restores(primary) {
-        to.src = primary.addr;
-        to.src_port = primary.port;
+    } else if packet.is_tcp() && pod_ip::is_stateless_rev_nat_active(rev_nat) {
+        translated.src = rev_nat.addr;
+        translated.src_port = rev_nat.port;
     } else {
         return None;
     }
-    // Where it stays a backend's own, it would be taken for another reply where it leaves.
-    if hop && to.src.difference(&packet.tuple.src) == 0 {
+    // If the source remained the pod IP, TC egress of the uplink would mistake the packet for
+    // another reply.
+    if decrement_ttl && translated.src.differing_bits(&packet.tuple.src) == 0 {
         return None;
     }
-    frame.rewrite(headers, &to, hop).ok()?;
-    crate::forward::gue::limit(frame, headers);
-    let bytes = packet.end as u64;
-    counters::reply(service, backend, bytes);
-    counters::verdict(Hook::TcEgress, Verdict::ReplyLocal, bytes);
+    frame
+        .rewrite_tuple(headers, &translated, decrement_ttl)
+        .ok()?;
+    crate::forward::gue::clamp_mss_for_tunnel(frame, headers);
+    let bytes = packet.end_offset as u64;
+    counters::add_reply_packet(service, backend, bytes);
+    counters::add_verdict(Hook::TcEgress, Verdict::ReplyLocal, bytes);
     Some(())
 }
 
-/// Where a pod's packet comes in: sends a reply to its client, past the stack if it may; gives the
-/// action.
+/// Applies reverse NAT to a reply at the pod's veth and redirects it to the uplink, bypassing the
+/// host stack. Returns the TC action, or `None` if the reply must go through the stack.
 #[inline(always)]
-pub fn leave<F: Frame>(frame: &mut F) -> Option<i32> {
-    let packet = of_backend(frame.context(), |it| it.src)?;
+pub fn redirect_from_pod<F: Frame>(frame: &mut F) -> Option<i32> {
+    let packet = parse_local_backend_packet(frame.context(), |network| network.src)?;
     if packet.ttl <= 1 {
         return None;
     }
-    let exit = offload::exit(frame.context(), &packet)?;
-    restore(frame, &packet, true)?;
-    let work = Work::of(F::HOOK).ok()?;
-    work.link = [exit.to, exit.from].map(|mac| {
+    let next_hop = offload::lookup_bypass_next_hop(frame.context(), &packet)?;
+    rev_nat_local_reply(frame, &packet, true)?;
+    let scratch = Scratch::for_hook(F::HOOK).ok()?;
+    scratch.macs = [next_hop.dst_mac, next_hop.src_mac].map(|mac| {
         let [a, b, c, d, e, f, ..] = mac.to_le_bytes();
         [a, b, c, d, e, f]
     });
-    frame.hand_over(exit.ifindex, &work.link).ok()
+    frame.send_with_macs(next_hop.ifindex, &scratch.macs).ok()
 }
 
-/// Where a client's packet leaves to a pod: learns how.
+/// Learns the next hop of a client's packet that the host stack delivers to a pod, so that later
+/// packets of the flow can bypass the stack.
 #[inline(always)]
-pub fn delivered(ctx: Context<'_>) -> Option<()> {
-    let packet = of_backend(ctx, |it| it.dst)?;
-    if packet.turns() {
-        offload::forget(&packet);
-    } else if offload::is_from_outside(ctx) {
-        let headers = Headers::of(Hook::TcEgress).ok()?;
-        packet.describe(headers);
-        offload::learn(ctx, headers, true)?;
+pub fn learn_path_to_pod(ctx: Context<'_>) -> Option<()> {
+    let packet = parse_local_backend_packet(ctx, |network| network.dst)?;
+    if packet.changes_tcp_state() {
+        offload::clear_bypass_entry_on_syn(&packet);
+    } else if offload::is_from_attached_interface(ctx) {
+        let headers = Headers::for_hook(Hook::TcEgress).ok()?;
+        packet.copy_to_headers(headers);
+        offload::learn_bypass_next_hop(ctx, headers, true)?;
     }
     Some(())
 }
 
-/// A plain packet of which one address is a local backend's.
+/// Parses a simple TCP or UDP packet if the address picked by `select_addr` may belong to a local
+/// backend.
 #[inline(always)]
-fn of_backend(ctx: Context<'_>, addr: impl Fn(&Network) -> Addr) -> Option<Plain> {
-    let network = network(ctx).filter(|it| !is_others(Hook::TcEgress, &addr(it)))?;
-    transport(ctx.view, &network)
-}
-
-/// Whether an address is surely nothing to a hook.
-#[inline(always)]
-fn is_others(hook: Hook, addr: &Addr) -> bool {
-    let (word, bit) = filter::place(hook, addr);
-    block::entry(&FILTER, word).is_some_and(|word| word & bit == 0)
-}
-
-/// The frame goes to the node of a `dsr` backend, by a way that was looked up a moment ago.
-#[inline(always)]
-fn hand_over(
+fn parse_local_backend_packet(
     ctx: Context<'_>,
-    packet: &Plain,
-    (id, backend): (BackendId, &Backend),
-    own: u64,
+    select_addr: impl Fn(&SimpleIpHeader) -> Addr,
+) -> Option<SimplePacket> {
+    let network = parse_ip_header(ctx)
+        .filter(|network| !is_unrelated_address(Hook::TcEgress, &select_addr(network)))?;
+    parse_l4_header(ctx.view, &network)
+}
+
+/// Returns whether the hook's Bloom filter proves that an address is unrelated to Naru.
+#[inline(always)]
+fn is_unrelated_address(hook: Hook, addr: &Addr) -> bool {
+    let (word, bit) = filter::bit_position(hook, addr);
+    block::read_element(&ADDRESS_FILTER, word).is_some_and(|word| word & bit == 0)
+}
+
+/// Forwards the frame to the node of a `dsr` backend, using the cached next hop. Returns the XDP
+/// action or [`ACTION_ENCAP`], or `None` for the slow path.
+#[inline(always)]
+fn dsr_forward(
+    ctx: Context<'_>,
+    packet: &SimplePacket,
+    (backend_id, backend): (BackendId, &Backend),
+    own_mac: u64,
 ) -> Option<u32> {
-    let hop = next_hop_cache::to_backend(ctx, packet, id)?;
-    let from = mac(ctx.view, 6)?;
-    if hop & next_hop::TUNNEL != 0 {
-        let is_there = packet.tuple.src.difference(&backend.via) == 0;
-        if is_there || is_handed(from) {
+    let next_hop_mac = next_hop_cache::backend_next_hop_mac(ctx, packet, backend_id)?;
+    let src_mac = read_mac(ctx.view, 6)?;
+    if next_hop_mac & next_hop::NEEDS_ENCAP != 0 {
+        let from_backend_node = packet.tuple.src.differing_bits(&backend.peer_addr) == 0;
+        if from_backend_node || packed_mac_has_dsr_marker(src_mac) {
             return None;
         }
-        packet.describe(Headers::of(Hook::Xdp).ok()?);
-        let work = Work::of(Hook::Xdp).ok()?;
-        (work.hop, work.returns) = (backend.via.by_words(), 0);
-        return link(ctx.view, hop & !next_hop::TUNNEL, own).then_some(WRAP);
+        packet.copy_to_headers(Headers::for_hook(Hook::Xdp).ok()?);
+        let scratch = Scratch::for_hook(Hook::Xdp).ok()?;
+        (scratch.route_dst, scratch.previous_owner_hops) = (backend.peer_addr.copy_by_words(), 0);
+        return write_macs(ctx.view, next_hop_mac & !next_hop::NEEDS_ENCAP, own_mac)
+            .then_some(ACTION_ENCAP);
     }
-    // To where it comes from it takes another way, and what a peer handed over stays here.
-    if from == hop || is_handed(from) {
+    // DSR cannot send a packet back to the node it came from, and a packet from a peer is never
+    // forwarded again.
+    if src_mac == next_hop_mac || packed_mac_has_dsr_marker(src_mac) {
         return None;
     }
-    link(ctx.view, hop, handing(own)).then_some(xdp_action::XDP_TX)
+    write_macs(ctx.view, next_hop_mac, packed_dsr_source_mac(own_mac)).then_some(xdp_action::XDP_TX)
 }
 
-/// The packet goes to a backend elsewhere as one of this node's.
+/// Applies SNAT and DNAT and forwards the packet to a remote backend, using the cached next hop.
 #[inline(always)]
-fn send(ctx: Context<'_>, packet: &Plain, id: BackendId, own: u64) -> Option<u32> {
-    let hop = next_hop_cache::to_backend(ctx, packet, id)?;
-    if is_handed(mac(ctx.view, 6)?) {
+fn nat_forward(
+    ctx: Context<'_>,
+    packet: &SimplePacket,
+    backend_id: BackendId,
+    own_mac: u64,
+) -> Option<u32> {
+    let next_hop_mac = next_hop_cache::backend_next_hop_mac(ctx, packet, backend_id)?;
+    if packed_mac_has_dsr_marker(read_mac(ctx.view, 6)?) {
         return None;
     }
-    let sent = packet.send(ctx.view, &Work::of(Hook::Xdp).ok()?.to) && link(ctx.view, hop, own);
+    let sent = packet
+        .rewrite_and_decrement_ttl(ctx.view, &Scratch::for_hook(Hook::Xdp).ok()?.translated)
+        && write_macs(ctx.view, next_hop_mac, own_mac);
     sent.then_some(xdp_action::XDP_TX)
 }
 
-/// Writes the link addresses of a frame, each as a [`word`].
+/// Writes the frame's destination and source MAC addresses, each given as a little-endian integer.
 #[inline(always)]
 #[must_use]
-fn link(view: View<'_>, to: u64, from: u64) -> bool {
-    let ([a, b, c], [d, e, f]) = (halves(to), halves(from));
+fn write_macs(view: PacketView<'_>, dst_mac: u64, src_mac: u64) -> bool {
+    let ([a, b, c], [d, e, f]) = (mac_to_wire_words(dst_mac), mac_to_wire_words(src_mac));
     view.store(0, [a, b, c, d, e, f])
 }
 
-/// The hardware address at an offset, as a [`word`].
+/// Reads the MAC address at `offset` as a little-endian integer.
 #[inline(always)]
-fn mac(view: View<'_>, offset: usize) -> Option<u64> {
+fn read_mac(view: PacketView<'_>, offset: usize) -> Option<u64> {
     let [a, b, c] = view.load::<[u16; 3]>(offset)?.map(u16::from_le);
     Some(u64::from(a) | u64::from(b) << 16 | u64::from(c) << 32)
 }
 
-/// A hardware address as it stands in frames.
+/// Converts a MAC address from a little-endian integer to three 16-bit words in wire order.
 #[inline(always)]
-const fn halves(word: u64) -> [u16; 3] {
+const fn mac_to_wire_words(mac: u64) -> [u16; 3] {
     [
-        (word as u16).to_le(),
-        ((word >> 16) as u16).to_le(),
-        ((word >> 32) as u16).to_le(),
+        (mac as u16).to_le(),
+        ((mac >> 16) as u16).to_le(),
+        ((mac >> 32) as u16).to_le(),
     ]
 }

@@ -1,80 +1,90 @@
-//! Clients' packets to local backends' own addresses: they pass as they are, unless the client may have
-//! another connection by the same ports that came by a frontend.
+//! Handling of client packets addressed directly to a local backend's pod IP. They pass unchanged,
+//! unless the client may have a service connection with the same ports; then their source port is
+//! translated.
 
-use lb_common::{BackendId, Entry, Flow, Verdict};
+use lb_common::{BackendId, Flow, FrontendValue, Verdict};
 
 use crate::{
     conntrack::{
-        entry::{self, Yields},
+        entry::{self, EvictPolicy},
         flow, pod_ip, table, vip_clients,
     },
     maps::FLOWS,
     packet::headers::Headers,
     support::{
-        plan::{Plan, Step, unserved},
-        scratch::{Counted, Work},
+        plan::{PacketPlan, Step, no_service_verdict},
+        scratch::{Scratch, StatsDirection},
     },
 };
 
-/// The plan for a packet to a backend's own address.
+/// Returns the plan for a packet addressed directly to a local backend's pod IP. If no translation
+/// is needed, tracks the connection and returns the verdict as `Err`.
 #[inline(always)]
-pub fn arrive(headers: &Headers, work: &mut Work) -> Result<Plan, Verdict> {
-    let now = work.arrival.now;
-    if let Some(plan) = plan(headers, now, work) {
+pub fn handle_pod_ip_packet(
+    headers: &Headers,
+    scratch: &mut Scratch,
+) -> Result<PacketPlan, Verdict> {
+    let now = scratch.classification.now;
+    if let Some(plan) = plan_port_translation(headers, now, scratch) {
         return Ok(plan);
     }
-    pod_ip::note(headers, now, work);
-    Err(unserved(work.arrival.usage, headers.payload.dropped()))
+    pod_ip::track_pod_ip_packet(headers, now, scratch);
+    Err(no_service_verdict(
+        scratch.classification.dst_roles,
+        headers.payload.drop_verdict(),
+    ))
 }
 
-/// The same; none where it passes as it is.
+/// Returns a plan to translate the source port of a packet to a pod IP, or `None` if the packet can
+/// pass unchanged.
 ///
-/// Of a client that comes by frontends, too, nobody knows which ports it has there, as most of those
-/// connections have no record. So what it opens here comes from another port.
+/// If the client also uses VIPs, its ports on those connections are unknown, because most of them
+/// have no flow entry. Its new direct connections therefore get a different source port.
 #[inline(always)]
-fn plan(headers: &Headers, now: u32, work: &mut Work) -> Option<Plan> {
-    if !vip_clients::know(&headers.tuple.src) {
+fn plan_port_translation(headers: &Headers, now: u32, scratch: &mut Scratch) -> Option<PacketPlan> {
+    if !vip_clients::contains_vip_client(&headers.tuple.src) {
         return None;
     }
     let reply = headers.tuple.reversed();
-    pod_ip::primary(&reply)?;
-    if find(headers, now, work) {
-        work.count.what = Counted::Not as u32;
-        return Some(Step::Deliver.with(Verdict::ForwardLocal));
+    pod_ip::lookup_stateless_rev_nat(&reply)?;
+    if lookup_translated_pod_ip_flow(headers, now, scratch) {
+        scratch.pending_stats.direction = StatsDirection::Uncounted as u32;
+        return Some(Step::RewriteAndPass.with_verdict(Verdict::ForwardLocal));
     }
-    work.to = headers.tuple;
-    let passes = if headers.is_tcp() {
-        !headers.opens() || pod_ip::is_open(&reply, now)
+    scratch.translated = headers.tuple;
+    let passes_unchanged = if headers.is_tcp() {
+        !headers.is_initial_syn() || pod_ip::has_live_pod_ip_flow(&reply, now)
     } else {
-        // Those by frontends all have records.
-        entry::is_free(headers, now, Yields::Closed as u32, work)
+        // All non-TCP flows through a frontend have flow entries, so a collision can be looked up.
+        entry::is_reply_tuple_available(headers, now, EvictPolicy::Closed as u32, scratch)
     };
-    if passes {
+    if passes_unchanged {
         return None;
     }
-    work.arrival.entry = Entry::NONE;
-    work.search.table = Entry::NONE.service();
-    work.search.candidate = BackendId::DIRECT;
-    Some(Step::Reach.next())
+    scratch.classification.frontend = FrontendValue::NONE;
+    scratch.selection.table_index = FrontendValue::NONE.service();
+    scratch.selection.preferred_backend = BackendId::POD_IP;
+    Some(Step::NewNatOrDsrFlow.without_verdict())
 }
 
-/// Looks up a client's packet to a backend's own address, and keeps the connection fresh that it
-/// belongs to: whether there is one that comes from another port. The packet is in [`Work::to`] then.
+/// Looks up and refreshes the flow entry of a direct pod-IP connection whose source port is
+/// translated. Returns whether there is one; the translated tuple is then in
+/// [`Scratch::translated`].
 #[inline(always)]
-fn find(headers: &Headers, now: u32, work: &mut Work) -> bool {
-    let Some((found, ends)) = entry::find(&headers.tuple) else {
+fn lookup_translated_pod_ip_flow(headers: &Headers, now: u32, scratch: &mut Scratch) -> bool {
+    let Some((found, tuples)) = entry::find_flow_entry(&headers.tuple) else {
         return false;
     };
-    let known = Flow::read(found.cell);
-    work.to = ends.to;
-    if known.backend != BackendId::DIRECT
-        || known.is_expired(now)
-        || headers.opens() && known.state.is_closing()
-        || !table::is_still(&FLOWS, found)
+    let flow = Flow::from_entry(found.entry);
+    scratch.translated = tuples.translated;
+    if flow.backend != BackendId::POD_IP
+        || flow.is_expired(now)
+        || headers.is_initial_syn() && flow.state.is_closing()
+        || !table::has_same_fingerprint(&FLOWS, found)
     {
         return false;
     }
-    let state = flow::seen(known.state, headers.tcp_flags, false);
-    flow::refresh(found, state, headers.is_tcp(), now);
+    let state = flow::state_after_client_packet(flow.state, headers.tcp_flags, false);
+    flow::refresh_flow(found, state, headers.is_tcp(), now);
     true
 }

@@ -1,4 +1,4 @@
-//! The way of a packet that came in, from stage to stage: each has its turn once at most.
+//! The ingress slow path. Runs the stages in a fixed order, each at most once per packet.
 
 use lb_common::Verdict;
 
@@ -6,58 +6,59 @@ use crate::{
     conntrack::fragment,
     packet::{
         frame::Context,
-        headers::{Headers, Payload},
+        headers::{Headers, PayloadKind},
     },
     pipeline::stage,
     support::{
-        plan::{Plan, Step},
-        scratch::{Recorded, Work},
+        plan::{PacketPlan, Step},
+        scratch::{Scratch, TrackedDirections},
     },
 };
 
-/// Decides what shall become of the packet.
+/// Runs the slow path stages for an incoming packet and returns the final plan.
 #[inline(always)]
-pub fn plan(ctx: Context<'_>) -> Result<Plan, Verdict> {
-    let mut plan = stage::arrive(ctx)?;
-    if plan.step == Step::Find {
-        plan = stage::find(ctx)?;
-    } else if plan.step == Step::Bypass {
-        plan = stage::bypass(ctx)?;
-    } else if plan.step == Step::FindQuoted {
-        plan = stage::inbound(ctx)?;
+pub fn plan_ingress(ctx: Context<'_>) -> Result<PacketPlan, Verdict> {
+    let mut plan = stage::classify_ingress(ctx)?;
+    if plan.step == Step::LookupFlow {
+        plan = stage::lookup_flow(ctx)?;
+    } else if plan.step == Step::HandlePodIp {
+        plan = stage::handle_pod_ip_packet(ctx)?;
+    } else if plan.step == Step::LookupQuotedFlow {
+        plan = stage::plan_inbound_icmp_error(ctx)?;
     }
-    if plan.step == Step::GiveBack {
-        plan = stage::give_back(ctx)?;
+    if plan.step == Step::ForwardToPreviousOwner {
+        plan = stage::forward_to_previous_owner(ctx)?;
     }
-    if plan.step == Step::Begin {
-        plan = stage::begin(ctx)?;
+    if plan.step == Step::SelectSlot {
+        plan = stage::select_slot(ctx)?;
     }
-    if plan.step == Step::Take {
-        plan = stage::take(ctx)?;
+    if plan.step == Step::NewLocalFlow {
+        plan = stage::new_local_flow(ctx)?;
     }
-    if plan.step == Step::Reach {
-        plan = stage::reach(ctx)?;
-        if Work::of(ctx.hook)?.ports.count != 0 {
-            stage::allocate_port(ctx)?;
+    if plan.step == Step::NewNatOrDsrFlow {
+        plan = stage::new_nat_or_dsr_flow(ctx)?;
+        if Scratch::for_hook(ctx.hook)?.port_search.port_count != 0 {
+            stage::alloc_snat_port(ctx)?;
         }
-        stage::settle(ctx)?;
+        stage::finish_new_flow(ctx)?;
     }
-    if Work::of(ctx.hook)?.begun.ways != Recorded::Not as u32 {
-        let recorded = stage::store(ctx);
-        // Without a record it goes back all the same.
+    if Scratch::for_hook(ctx.hook)?.new_flow.directions != TrackedDirections::Untracked as u32 {
+        let inserted = stage::insert_flow_entry(ctx);
+        // A packet for the VIP's previous owner is forwarded even if its flow entry could not be
+        // inserted.
         if plan.verdict != Verdict::Returned {
-            recorded?;
+            inserted?;
         }
     }
-    if plan.step.leaves() {
-        plan = stage::leave(ctx, plan)?;
+    if plan.step.needs_next_hop() {
+        plan = stage::resolve_next_hop(ctx, plan)?;
     }
-    // As the stages have left them: no reference to them lives while one runs.
-    let (headers, work) = (Headers::of(ctx.hook)?, Work::of(ctx.hook)?);
-    // What nobody serves leaves nothing behind.
-    if headers.payload == Payload::Ports && plan.step != Step::Refuse {
-        fragment::record(headers, work.arrival.now);
-        work.count.add(headers);
+    // Look up the scratch memory again: no reference to it may be held while a stage runs.
+    let (headers, scratch) = (Headers::for_hook(ctx.hook)?, Scratch::for_hook(ctx.hook)?);
+    // A refused packet leaves no fragment entry and is not counted for a service.
+    if headers.payload == PayloadKind::Ports && plan.step != Step::Refuse {
+        fragment::cache_ports(headers, scratch.classification.now);
+        scratch.pending_stats.add_to_counters(headers);
     }
     Ok(plan)
 }

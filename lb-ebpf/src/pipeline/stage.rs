@@ -1,13 +1,12 @@
-//! The stages that the verifier walks by themselves.
+//! The pipeline stages as global BPF functions, which the verifier checks independently.
 //!
-//! Of what calls a global function the verifier walks each path only up to the call and on from
-//! any result that there may be; the function it walks once, whoever calls it and how often.
-//! Inlined, the paths of one stage would multiply by those of the next. (The kernel's
-//! documentation has it in Documentation/bpf/verifier.rst; since Linux 5.6.)
+//! The verifier checks a global function once, however often it is called, and lets the caller
+//! continue from any possible return value. If the stages were inlined, the paths through one stage
+//! would multiply with those through the next. See Documentation/bpf/verifier.rst in the kernel
+//! (function-by-function verification, since Linux 5.6).
 //!
-//! Most stages have the name of the function that they call; `bypass` calls `pod_ip_ingress::arrive`, and
-//! `way` calls `fib::leave`. Arguments and results are numbers. All other data is in scratch
-//! memory ([`Headers`], [`Work`]), which the caller must look up again after each stage.
+//! Arguments and results are integers. All other data is in per-CPU scratch memory ([`Headers`],
+//! [`Scratch`]), which the caller must look up again after each stage.
 
 use aya_ebpf::{
     bindings::{__sk_buff, xdp_action, xdp_md},
@@ -18,13 +17,13 @@ use lb_common::{Hook, Verdict};
 use crate::{
     conntrack::{
         entry, flow,
-        host_flow::{self, Outbound},
+        host_flow::{self, OutboundAction},
         snat,
     },
     forward::{fib, gue, offload},
     maps::FAST,
     packet::{
-        frame::{Context, Frame, Tag},
+        frame::{Context, Frame, TcIndexFlag},
         headers::Headers,
         parse,
         tc::TcFrame,
@@ -34,38 +33,39 @@ use crate::{
     respond::{arp_ndp, icmp, refuse},
     service::new_flow,
     support::{
-        plan::{Plan, Step},
-        scratch::Work,
+        plan::{PacketPlan, Step},
+        scratch::Scratch,
     },
 };
 
-/// In place of a step: there is no plan, and the verdict says why.
-const STOPPED: u32 = 0xff;
+/// The value that a stage returns in place of a step or action when it has none. With a step, the
+/// accompanying verdict gives the reason.
+const NO_RESULT: u32 = 0xff;
 
-/// What a stage comes to, as a number: the verdict in bits 0–7, the step in 8–15.
+/// Packs a stage's result into an integer: the verdict in bits 0–7 and the step in bits 8–15.
 #[inline(always)]
-fn number(outcome: Result<Plan, Verdict>) -> u32 {
+fn encode_outcome(outcome: Result<PacketPlan, Verdict>) -> u32 {
     match outcome {
-        Ok(Plan { step, verdict }) => (step as u32) << 8 | verdict as u32,
-        Err(verdict) => STOPPED << 8 | verdict as u32,
+        Ok(PacketPlan { step, verdict }) => (step as u32) << 8 | verdict as u32,
+        Err(verdict) => NO_RESULT << 8 | verdict as u32,
     }
 }
 
 #[inline(always)]
-fn outcome(number: u32) -> Result<Plan, Verdict> {
-    let verdict = number & 0xff;
+fn decode_outcome(encoded: u32) -> Result<PacketPlan, Verdict> {
+    let verdict = encoded & 0xff;
     if verdict >= Verdict::COUNT as u32 {
         return Err(Verdict::EmitFailed);
     }
-    // SAFETY: verdicts are numbered from 0 to there.
+    // SAFETY: verdicts are numbered consecutively from 0, and the range was checked above.
     let verdict = unsafe { core::mem::transmute::<u8, Verdict>(verdict as u8) };
-    let step = number >> 8;
+    let step = encoded >> 8;
     if step > Step::LAST as u32 {
         return Err(verdict);
     }
-    // SAFETY: as above.
+    // SAFETY: steps are numbered consecutively from 0, and the range was checked above.
     let step = unsafe { core::mem::transmute::<u8, Step>(step as u8) };
-    Ok(step.with(verdict))
+    Ok(step.with_verdict(verdict))
 }
 
 /// The encoded success of a stage that returns no plan. No verdict has this number.
@@ -91,28 +91,28 @@ fn decode_status(encoded: u32) -> Result<(), Verdict> {
     }
 }
 
-/// A pointer to the context that counts as used: the compiler passes no argument that is not,
-/// and the verifier wants it.
+/// Makes the context pointer appear used. The compiler would otherwise omit the argument, but the
+/// verifier requires it.
 #[inline(always)]
-fn used<T>(raw: *mut T) -> *mut T {
+fn mark_as_used<T>(raw: *mut T) -> *mut T {
     let mut raw = raw;
-    // SAFETY: copies a register onto itself.
+    // SAFETY: the instruction copies a register onto itself.
     unsafe { core::arch::asm!("{0} = {0}", inout(reg) raw, options(nostack)) };
     raw
 }
 
-/// Defines a stage for both kinds of programs, and how it is called. It must use all of its
-/// further arguments.
+/// Defines a stage: one global BPF function for XDP, one for TC, and an inline wrapper that calls
+/// the right one. The body must use all of its extra arguments.
 macro_rules! stage {
     ($(#[$doc:meta])* $name:ident = $($rest:tt)*) => {
-        stage! { $(#[$doc])* $name -> Plan, number, outcome, $($rest)* }
+        stage! { $(#[$doc])* $name -> PacketPlan, encode_outcome, decode_outcome, $($rest)* }
     };
     // A stage that decides nothing: it succeeds, or stops the packet with a verdict.
     ($(#[$doc:meta])* $name:ident -> () = $($rest:tt)*) => {
         stage! { $(#[$doc])* $name -> (), encode_status, decode_status, $($rest)* }
     };
     ($(#[$doc:meta])* $name:ident -> $output:ty, $encode:ident, $decode:ident, $xdp:ident, $tc:ident,
-     |$frame:ident, $headers:ident, $work:ident $(, $argument:ident)*| $body:expr) => {
+     |$frame:ident, $headers:ident, $scratch:ident $(, $argument:ident)*| $body:expr) => {
         $(#[$doc])*
         #[inline(always)]
         pub fn $name(ctx: Context<'_> $(, $argument: u32)*) -> Result<$output, Verdict> {
@@ -125,8 +125,8 @@ macro_rules! stage {
         #[unsafe(no_mangle)]
         #[inline(never)]
         extern "C" fn $xdp(raw: *mut xdp_md $(, $argument: u32)*) -> u32 {
-            let $frame = &mut XdpFrame::new(XdpContext::new(used(raw)));
-            let (Ok($headers), Ok($work)) = (Headers::of(Hook::Xdp), Work::of(Hook::Xdp)) else {
+            let $frame = &mut XdpFrame::new(XdpContext::new(mark_as_used(raw)));
+            let (Ok($headers), Ok($scratch)) = (Headers::for_hook(Hook::Xdp), Scratch::for_hook(Hook::Xdp)) else {
                 return $encode(Err(Verdict::EmitFailed));
             };
             $encode($body)
@@ -136,8 +136,8 @@ macro_rules! stage {
         #[inline(never)]
         extern "C" fn $tc(raw: *mut __sk_buff $(, $argument: u32)*) -> u32 {
             const HOOK: Hook = Hook::TcIngress;
-            let $frame = &mut TcFrame::<false>::again(TcContext::new(used(raw)));
-            let (Ok($headers), Ok($work)) = (Headers::of(HOOK), Work::of(HOOK)) else {
+            let $frame = &mut TcFrame::<false>::from_ethernet(TcContext::new(mark_as_used(raw)));
+            let (Ok($headers), Ok($scratch)) = (Headers::for_hook(HOOK), Scratch::for_hook(HOOK)) else {
                 return $encode(Err(Verdict::EmitFailed));
             };
             $encode($body)
@@ -145,356 +145,381 @@ macro_rules! stage {
     };
 }
 
-/// The short way of a frame; its action, or none where it takes the long one.
+/// Runs the XDP fast path if it is enabled. Returns the XDP action, or `None` if the packet needs
+/// the slow path.
 #[inline(always)]
-pub fn fast(raw: *mut xdp_md) -> Option<u32> {
+pub fn try_fast_xdp(raw: *mut xdp_md) -> Option<u32> {
     if FAST.load() == 0 {
         return None;
     }
-    match naru_xdp_fast(raw) {
-        STOPPED => None,
-        fast_path::WRAP => Some(naru_xdp_fast_wrap(raw)),
+    match naru_xdp_fast_path(raw) {
+        NO_RESULT => None,
+        fast_path::ACTION_ENCAP => Some(naru_xdp_fast_path_encap(raw)),
         action => Some(action),
     }
 }
 
-/// A function of its own: on the stack there is no room for both.
+/// Encapsulates a fast path packet in GUE. It is a separate function because the BPF stack cannot
+/// hold both this and the fast path.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn naru_xdp_fast_wrap(raw: *mut xdp_md) -> u32 {
+extern "C" fn naru_xdp_fast_path_encap(raw: *mut xdp_md) -> u32 {
     let frame = &mut XdpFrame::new(XdpContext::new(raw));
-    fast_path::wrap(frame).unwrap_or(xdp_action::XDP_DROP)
+    fast_path::encap_and_transmit(frame).unwrap_or(xdp_action::XDP_DROP)
 }
 
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn naru_xdp_fast(raw: *mut xdp_md) -> u32 {
+extern "C" fn naru_xdp_fast_path(raw: *mut xdp_md) -> u32 {
     let frame = XdpFrame::new(XdpContext::new(raw));
-    fast_path::run(frame.context()).unwrap_or(STOPPED)
+    fast_path::fast_xdp(frame.context()).unwrap_or(NO_RESULT)
 }
 
-/// The short way of a frame at TC ingress; its action, or none where it takes the long one.
+/// Runs the TC ingress fast path if it is enabled. Returns the TC action, or `None` if the packet
+/// needs the slow path.
 #[inline(always)]
-pub fn come(ctx: Context<'_>) -> Option<i32> {
+pub fn try_fast_tc_ingress(ctx: Context<'_>) -> Option<i32> {
     if FAST.load() == 0 {
         return None;
     }
-    let action = naru_tc_fast(ctx.raw.cast());
-    (action != STOPPED).then_some(action as i32)
+    let action = naru_tc_fast_path_ingress(ctx.raw.cast());
+    (action != NO_RESULT).then_some(action as i32)
 }
 
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn naru_tc_fast(raw: *mut __sk_buff) -> u32 {
-    let frame = &mut TcFrame::<false>::again(TcContext::new(raw));
-    fast_path::come(frame).map_or(STOPPED, |action| action as u32)
+extern "C" fn naru_tc_fast_path_ingress(raw: *mut __sk_buff) -> u32 {
+    let frame = &mut TcFrame::<false>::from_ethernet(TcContext::new(raw));
+    fast_path::fast_tc_ingress(frame).map_or(NO_RESULT, |action| action as u32)
 }
 
-/// The action for a client's packet that TC ingress has rewritten to a pod, if it goes there past the stack.
+/// Redirects a client's packet that TC ingress has translated straight to its pod. Returns the TC
+/// action, or `None` if the packet must go through the host stack.
 #[inline(always)]
-pub fn enter(ctx: Context<'_>) -> Option<i32> {
-    if ctx.hook != Hook::TcIngress || !offload::is_on() || ctx.came_bare() {
+pub fn try_redirect_to_pod(ctx: Context<'_>) -> Option<i32> {
+    if ctx.hook != Hook::TcIngress || !offload::is_host_bypass_enabled() || ctx.is_from_l3_device()
+    {
         return None;
     }
-    let action = naru_tc_enter(ctx.raw.cast());
-    (action != STOPPED).then_some(action as i32)
+    let action = naru_tc_redirect_to_pod(ctx.raw.cast());
+    (action != NO_RESULT).then_some(action as i32)
 }
 
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn naru_tc_enter(raw: *mut __sk_buff) -> u32 {
-    let frame = &mut TcFrame::<false>::again(TcContext::new(raw));
-    fast_path::enter(frame).map_or(STOPPED, |action| action as u32)
+extern "C" fn naru_tc_redirect_to_pod(raw: *mut __sk_buff) -> u32 {
+    let frame = &mut TcFrame::<false>::from_ethernet(TcContext::new(raw));
+    fast_path::redirect_to_pod(frame).map_or(NO_RESULT, |action| action as u32)
 }
 
-/// The short way of a frame at TC egress; its action, or none where it takes the long one.
+/// Runs the TC egress fast path if it is enabled. Returns the TC action, or `None` if the packet
+/// needs the slow path.
 #[inline(always)]
-pub fn reply(ctx: Context<'_>) -> Option<i32> {
+pub fn try_fast_tc_egress(ctx: Context<'_>) -> Option<i32> {
     if FAST.load() == 0 {
         return None;
     }
-    match naru_tc_reply(ctx.raw.cast()) {
+    match naru_tc_fast_path_egress(ctx.raw.cast()) {
         0 => None,
-        step if step == fast_path::Egress::Pass as u32 => Some(TcFrame::<true>::PASS),
-        step if step == fast_path::Egress::Track as u32 => Some(track_host_flow(ctx)),
-        _ => Some(naru_tc_leave(ctx.raw.cast()) as i32),
+        step if step == fast_path::EgressStep::Pass as u32 => Some(TcFrame::<true>::PASS),
+        step if step == fast_path::EgressStep::TrackHostFlow as u32 => Some(track_host_flow(ctx)),
+        _ => Some(naru_tc_reroute_or_learn_next_hop(ctx.raw.cast()) as i32),
     }
 }
 
-/// Tracks a packet at TC egress if it is the stack's own, and returns the action.
+/// Tracks a packet at TC egress if it belongs to one of the host's own connections, and returns the
+/// TC action.
 #[inline(always)]
 pub fn track_host_flow(ctx: Context<'_>) -> i32 {
-    match naru_tc_track(ctx.raw.cast()) {
+    match naru_tc_track_host_flow(ctx.raw.cast()) {
         0 => TcFrame::<true>::PASS,
         _ => TcFrame::<true>::DROP,
     }
 }
 
-/// Returns 0, or 1 if the packet is dropped.
+/// Tracks an outgoing host connection and translates its source port if needed. Returns 1 if the
+/// packet must be dropped, and 0 otherwise.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn naru_tc_track(raw: *mut __sk_buff) -> u32 {
-    let frame = &mut TcFrame::<true>::again(TcContext::new(raw));
-    let Err(verdict) = track_and_translate(frame) else {
+extern "C" fn naru_tc_track_host_flow(raw: *mut __sk_buff) -> u32 {
+    let frame = &mut TcFrame::<true>::from_ethernet(TcContext::new(raw));
+    let Err(verdict) = track_and_translate_host_flow(frame) else {
         return 0;
     };
     let len = frame.context().frame_len();
-    crate::support::counters::verdict(Hook::TcEgress, verdict, len as u64);
+    crate::support::counters::add_verdict(Hook::TcEgress, verdict, len as u64);
     1
 }
 
 #[inline(always)]
-fn track_and_translate(frame: &mut TcFrame<true>) -> Result<(), Verdict> {
+fn track_and_translate_host_flow(frame: &mut TcFrame<true>) -> Result<(), Verdict> {
     const HOOK: Hook = Hook::TcEgress;
-    let work = Work::of(HOOK)?;
-    if core::mem::take(&mut work.from_stack) == 0 || frame.context().has_tag(Tag::Inspected) {
+    let scratch = Scratch::for_hook(HOOK)?;
+    if core::mem::take(&mut scratch.may_be_host_flow) == 0
+        || frame.context().has_flag(TcIndexFlag::SkipHostTracking)
+    {
         return Ok(());
     }
-    let translates = match host_flow::track_outbound(Headers::of(HOOK)?, flow::now(), work) {
-        Outbound::Unchanged => false,
-        Outbound::Translated => true,
-        Outbound::NeedsPort => {
-            allocate_port(frame.context())?;
-            host_flow::record_outbound(Headers::of(HOOK)?, Work::of(HOOK)?)?
-        }
-    };
-    if translates {
-        frame.rewrite(Headers::of(HOOK)?, &Work::of(HOOK)?.to, false)?;
+    let needs_rewrite =
+        match host_flow::track_outbound(Headers::for_hook(HOOK)?, flow::current_tick(), scratch) {
+            OutboundAction::Unchanged => false,
+            OutboundAction::Translated => true,
+            OutboundAction::NeedsPort => {
+                alloc_snat_port(frame.context())?;
+                host_flow::insert_outbound_flow(Headers::for_hook(HOOK)?, Scratch::for_hook(HOOK)?)?
+            }
+        };
+    if needs_rewrite {
+        frame.rewrite_tuple(
+            Headers::for_hook(HOOK)?,
+            &Scratch::for_hook(HOOK)?.translated,
+            false,
+        )?;
     }
     Ok(())
 }
 
-/// Searches [`Work::ports`] for a free source port, and leaves it in [`Work::to`].
+/// Searches the range in [`Scratch::port_search`] for a free source port, and stores it in
+/// [`Scratch::translated`].
 #[inline(always)]
-pub fn allocate_port(ctx: Context<'_>) -> Result<(), Verdict> {
-    for attempt in 0..snat::ATTEMPTS {
-        if naru_try_port(ctx.hook as u32, attempt) != 0 {
+pub fn alloc_snat_port(ctx: Context<'_>) -> Result<(), Verdict> {
+    for attempt in 0..snat::MAX_PORT_ATTEMPTS {
+        if naru_try_snat_port(ctx.hook as u32, attempt) != 0 {
             return Ok(());
         }
     }
     Err(Verdict::PortsExhausted)
 }
 
-/// Returns 1 if the port is free. `hook` is the number of a [`Hook`].
+/// Tries one candidate SNAT port, and returns 1 if it is free. `hook` is the discriminant of a
+/// [`Hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn naru_try_port(hook: u32, attempt: u32) -> u32 {
+extern "C" fn naru_try_snat_port(hook: u32, attempt: u32) -> u32 {
     let hook = match hook {
         0 => Hook::Xdp,
         1 => Hook::TcIngress,
         _ => Hook::TcEgress,
     };
-    let (Ok(headers), Ok(work)) = (Headers::of(hook), Work::of(hook)) else {
+    let (Ok(headers), Ok(scratch)) = (Headers::for_hook(hook), Scratch::for_hook(hook)) else {
         return 0;
     };
-    snat::try_port(headers, attempt, work).into()
+    snat::try_port(headers, attempt, scratch).into()
 }
 
-/// Sends a reply the way that routing rules want for its frontend's address: the stack has asked them
-/// about the pod's. Gives the action.
+/// Routes a reply again after reverse NAT if policy routing rules match its VIP, because the stack
+/// routed it by the pod IP. Returns the TC action.
 #[inline(always)]
-pub fn go(ctx: Context<'_>) -> i32 {
-    naru_tc_go(ctx.raw.cast()) as i32
+pub fn reroute_by_source(ctx: Context<'_>) -> i32 {
+    naru_tc_reroute_by_source(ctx.raw.cast()) as i32
 }
 
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn naru_tc_go(raw: *mut __sk_buff) -> u32 {
-    let frame = &mut TcFrame::<true>::again(TcContext::new(raw));
+extern "C" fn naru_tc_reroute_by_source(raw: *mut __sk_buff) -> u32 {
+    let frame = &mut TcFrame::<true>::from_ethernet(TcContext::new(raw));
     let mut action = None;
-    if let Ok(work) = Work::of(Hook::TcEgress)
-        && work.restored != 0
+    if let Ok(scratch) = Scratch::for_hook(Hook::TcEgress)
+        && scratch.rev_nat_applied != 0
     {
-        work.restored = 0;
-        if fib::is_by_source() {
-            action = fib::go(frame);
+        scratch.rev_nat_applied = 0;
+        if fib::has_policy_routing_rules() {
+            action = fib::reroute_by_source(frame);
         }
     }
     action.unwrap_or(TcFrame::<true>::PASS) as u32
 }
 
-/// Returns a [`fast_path::Egress`], or 0 for the slow path.
+/// Runs the TC egress fast path. Returns the discriminant of the next egress step, or 0 for the
+/// slow path.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn naru_tc_reply(raw: *mut __sk_buff) -> u32 {
-    let frame = &mut TcFrame::<true>::again(TcContext::new(raw));
-    fast_path::reply(frame).map_or(0, |step| step as u32)
+extern "C" fn naru_tc_fast_path_egress(raw: *mut __sk_buff) -> u32 {
+    let frame = &mut TcFrame::<true>::from_ethernet(TcContext::new(raw));
+    fast_path::fast_tc_egress(frame).map_or(0, |step| step as u32)
 }
 
-/// Lets a reply leave that is its frontend's now: learns how, unless routing rules have their say. A
-/// function of its own: on the stack there is no room for both.
+/// Finishes a fast path reply after reverse NAT: routes it again if policy routing rules apply, and
+/// otherwise learns its next hop for host bypass. It is a separate function because the BPF stack
+/// cannot hold both this and the fast path.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn naru_tc_leave(raw: *mut __sk_buff) -> u32 {
-    let frame = &mut TcFrame::<true>::again(TcContext::new(raw));
-    let action = if fib::is_by_source() {
-        fib::go(frame)
+extern "C" fn naru_tc_reroute_or_learn_next_hop(raw: *mut __sk_buff) -> u32 {
+    let frame = &mut TcFrame::<true>::from_ethernet(TcContext::new(raw));
+    let action = if fib::has_policy_routing_rules() {
+        fib::reroute_by_source(frame)
     } else {
-        let headers = Headers::of(Hook::TcEgress).ok();
-        headers.and_then(|it| offload::learn(frame.context(), it, false));
+        let headers = Headers::for_hook(Hook::TcEgress).ok();
+        headers.and_then(|headers| offload::learn_bypass_next_hop(frame.context(), headers, false));
         None
     };
     action.unwrap_or(TcFrame::<true>::PASS) as u32
 }
 
 stage! {
-    /// Reads the headers of the frame.
-    parse -> () = naru_xdp_parse, naru_tc_parse,
-    |frame, headers, _work| parse::parse(frame.context(), headers)
+    /// Parses the frame's headers into scratch memory.
+    parse_frame -> () = naru_xdp_parse, naru_tc_parse,
+    |frame, headers, _scratch| parse::parse_frame(frame.context(), headers)
 }
 
 stage! {
-    /// Tells what a packet that came in is to a service.
-    arrive = naru_xdp_arrive, naru_tc_arrive,
-    |frame, headers, work| classify::arrive(frame.context(), headers, work)
+    /// Classifies an incoming packet by how it relates to the services on this node.
+    classify_ingress = naru_xdp_classify_ingress, naru_tc_classify_ingress,
+    |frame, headers, scratch| classify::classify_ingress(frame.context(), headers, scratch)
 }
 
 stage! {
-    /// Sees to what comes by no frontend.
-    bypass = naru_xdp_bypass, naru_tc_bypass,
-    |_frame, headers, work| pod_ip_ingress::arrive(headers, work)
+    /// Handles a packet addressed directly to a local backend's pod IP.
+    handle_pod_ip_packet = naru_xdp_handle_pod_ip_packet, naru_tc_handle_pod_ip_packet,
+    |_frame, headers, scratch| pod_ip_ingress::handle_pod_ip_packet(headers, scratch)
 }
 
 stage! {
-    /// Finds the flow of a client's packet.
-    find = naru_xdp_find, naru_tc_find,
-    |frame, headers, work| new_flow::find(frame.context(), headers, work)
+    /// Looks up the flow of a client's packet to a service.
+    lookup_flow = naru_xdp_lookup_flow, naru_tc_lookup_flow,
+    |frame, headers, scratch| new_flow::lookup_flow(frame.context(), headers, scratch)
 }
 
 stage! {
-    /// Gives a packet back to the node that had the VIP before.
-    give_back = naru_xdp_give_back, naru_tc_give_back,
-    |frame, headers, work| new_flow::give_back(frame.context(), headers, work)
+    /// Plans to forward a packet of an unknown connection to the VIP's previous owner.
+    forward_to_previous_owner = naru_xdp_forward_to_previous_owner, naru_tc_forward_to_previous_owner,
+    |frame, headers, scratch| new_flow::forward_to_previous_owner(frame.context(), headers, scratch)
 }
 
 stage! {
-    /// Begins a flow, or goes on with one without a record.
-    begin = naru_xdp_begin, naru_tc_begin,
-    |_frame, headers, work| new_flow::begin(headers, &work.arrival, &mut work.search)
+    /// Selects a slot or preferred backend for a flow that is new or has no flow entry.
+    select_slot = naru_xdp_select_slot, naru_tc_select_slot,
+    |_frame, headers, scratch| new_flow::select_slot(headers, &scratch.classification, &mut scratch.selection)
 }
 
 stage! {
-    /// Gives the flow that begins to a backend.
-    take = naru_xdp_take, naru_tc_take,
-    |_frame, headers, work| new_flow::take(headers, work)
+    /// Resolves the selected backend, and creates the flow if the backend is local and needs no
+    /// SNAT.
+    new_local_flow = naru_xdp_new_local_flow, naru_tc_new_local_flow,
+    |_frame, headers, scratch| new_flow::new_local_flow(headers, scratch)
 }
 
 stage! {
-    /// Begins it with one that sees it by another source, or that is elsewhere.
-    reach = naru_xdp_reach, naru_tc_reach,
-    |frame, headers, work| new_flow::reach(frame.context(), headers, work)
+    /// Creates a flow that needs SNAT or whose backend is on another node.
+    new_nat_or_dsr_flow = naru_xdp_new_nat_or_dsr_flow, naru_tc_new_nat_or_dsr_flow,
+    |frame, headers, scratch| new_flow::new_nat_or_dsr_flow(frame.context(), headers, scratch)
 }
 
 stage! {
-    /// Ends that.
-    settle -> () = naru_xdp_settle, naru_tc_settle,
-    |_frame, headers, work| {
-        new_flow::settle(headers, work);
+    /// Stores a new flow's SNAT port and updates session affinity.
+    finish_new_flow -> () = naru_xdp_finish_new_flow, naru_tc_finish_new_flow,
+    |_frame, headers, scratch| {
+        new_flow::finish_new_flow(headers, scratch);
         Ok(())
     }
 }
 
 stage! {
-    /// Records the flow that has begun.
-    store -> () = naru_xdp_store, naru_tc_store,
-    |_frame, headers, work| entry::store(headers, work)
+    /// Inserts the new flow into the flow table.
+    insert_flow_entry -> () = naru_xdp_insert_flow_entry, naru_tc_insert_flow_entry,
+    |_frame, headers, scratch| entry::insert_flow_entry(headers, scratch)
 }
 
 stage! {
-    /// Puts the packet into one to another node.
-    wrap -> () = naru_xdp_wrap, naru_tc_wrap,
-    |frame, headers, work| gue::wrap(frame, headers, work)
+    /// Encapsulates the packet in GUE for another node.
+    encap -> () = naru_xdp_encap, naru_tc_encap,
+    |frame, headers, scratch| gue::encap(frame, headers, scratch)
 }
 
 stage! {
-    /// Leaves a half of the packet.
-    halve -> () = naru_xdp_halve, naru_tc_halve,
-    |frame, headers, work| gue::halve(frame, headers, work)
+    /// Turns an IPv4 packet into one of two fragments that fit the tunnel.
+    fragment_ipv4 -> () = naru_xdp_fragment_ipv4, naru_tc_fragment_ipv4,
+    |frame, headers, scratch| gue::fragment_ipv4(frame, headers, scratch)
 }
 
 stage! {
-    /// Takes the packet out of one from another node, if it is in such.
-    unwrap -> () = naru_xdp_unwrap, naru_tc_unwrap,
-    |frame, _headers, _work| gue::unwrap(frame)
+    /// Decapsulates the packet if it is GUE from a peer.
+    decap -> () = naru_xdp_decap, naru_tc_decap,
+    |frame, _headers, _scratch| gue::decap(frame)
 }
 
 stage! {
-    /// Finds the flow that an ICMP error is about.
-    inbound = naru_xdp_inbound, naru_tc_inbound,
-    |frame, headers, work| icmp::inbound(frame.context(), headers, work)
+    /// Plans the translation of an incoming ICMP error by looking up the flow that it quotes.
+    plan_inbound_icmp_error = naru_xdp_plan_inbound_icmp_error, naru_tc_plan_inbound_icmp_error,
+    |frame, headers, scratch| icmp::plan_inbound_icmp_error(frame.context(), headers, scratch)
 }
 
 stage! {
-    /// Finds the way for a packet whose plan, as a number, says that it leaves.
-    way = naru_xdp_way, naru_tc_way,
-    |frame, headers, work, plan| {
-        outcome(plan).and_then(|plan| fib::leave(frame.context(), headers, work, plan))
+    /// Resolves the next hop of a packet that is forwarded to another machine. `plan` is encoded as
+    /// an integer.
+    next_hop_stage = naru_xdp_resolve_next_hop, naru_tc_resolve_next_hop,
+    |frame, headers, scratch, plan| {
+        decode_outcome(plan).and_then(|plan| fib::resolve_next_hop(frame.context(), headers, scratch, plan))
     }
 }
 
-/// Finds the way for [`Work::to`] to leave towards [`Work::hop`]; gives the plan, or what to do
-/// instead.
+/// Resolves the next hop towards [`Scratch::route_dst`]. Returns `plan`, or a replacement if the
+/// packet exceeds the MTU or must be encapsulated.
 #[inline(always)]
-pub fn leave(ctx: Context<'_>, plan: Plan) -> Result<Plan, Verdict> {
-    way(ctx, number(Ok(plan)))
+pub fn resolve_next_hop(ctx: Context<'_>, plan: PacketPlan) -> Result<PacketPlan, Verdict> {
+    next_hop_stage(ctx, encode_outcome(Ok(plan)))
 }
 
 stage! {
-    /// Rewrites the frame to [`Work::to`], on its next hop if `hop` is not 0.
-    rewritten -> () = naru_xdp_rewrite, naru_tc_rewrite,
-    |frame, headers, work, hop| frame.rewrite(headers, &work.to, hop != 0)
+    /// Rewrites the frame to [`Scratch::translated`]. A non-zero `decrement_ttl` also decrements
+    /// the TTL.
+    rewrite_stage -> () = naru_xdp_rewrite_packet, naru_tc_rewrite_packet,
+    |frame, headers, scratch, decrement_ttl| frame.rewrite_tuple(headers, &scratch.translated, decrement_ttl != 0)
 }
 
-/// Rewrites the frame to [`Work::to`], on its next hop if `hop`.
+/// Rewrites the packet to [`Scratch::translated`], and decrements the TTL if requested.
 #[inline(always)]
-pub fn rewrite<F: Frame>(
+pub fn rewrite_packet<F: Frame>(
     frame: &mut F,
     headers: &mut Headers,
-    work: &Work,
-    hop: bool,
+    scratch: &Scratch,
+    decrement_ttl: bool,
 ) -> Result<(), Verdict> {
     if F::HOOK == Hook::TcEgress {
-        return frame.rewrite(headers, &work.to, hop);
+        return frame.rewrite_tuple(headers, &scratch.translated, decrement_ttl);
     }
-    rewritten(frame.context(), hop.into())
+    rewrite_stage(frame.context(), decrement_ttl.into())
 }
 
 stage! {
-    /// Makes the frame what a plan, as a number, asks for, where that is no packet of a flow as
-    /// it came: an answer, or an ICMP error.
-    compose = naru_xdp_compose, naru_tc_compose,
-    |frame, headers, work, plan| {
-        outcome(plan).and_then(|plan| composed(frame, headers, work, plan.step).map(|()| plan))
+    /// Builds a response or translates an ICMP error, as the plan requires. `plan` is encoded as an
+    /// integer.
+    control_packet_stage = naru_xdp_build_control_packet, naru_tc_build_control_packet,
+    |frame, headers, scratch, plan| {
+        decode_outcome(plan).and_then(|plan| write_control_packet(frame, headers, scratch, plan.step).map(|()| plan))
     }
 }
 
 #[inline(always)]
-fn composed<F: Frame>(
+fn write_control_packet<F: Frame>(
     frame: &mut F,
     headers: &Headers,
-    work: &mut Work,
+    scratch: &mut Scratch,
     step: Step,
 ) -> Result<(), Verdict> {
     match step {
-        Step::Advertise => arp_ndp::advertise(frame, work),
-        Step::Echo => icmp::echo(frame, headers),
-        Step::Refuse => refuse::refuse(frame, headers),
-        Step::TooBig => refuse::too_big(frame, headers, work),
-        Step::Deliver | Step::Send => icmp::translate(frame, headers, work, step == Step::Send),
+        Step::SendNeighbourAdvertisement => arp_ndp::write_neighbour_advertisement(frame, scratch),
+        Step::SendEchoReply => icmp::write_echo_reply(frame, headers),
+        Step::Refuse => refuse::write_refusal(frame, headers),
+        Step::SendPacketTooBig => refuse::write_packet_too_big(frame, headers, scratch),
+        Step::RewriteAndPass | Step::RewriteAndForward => {
+            icmp::translate_icmp_error(frame, headers, scratch, step == Step::RewriteAndForward)
+        }
         _ => Ok(()),
     }
 }
 
-/// Makes the frame what a plan asks for that is no packet of a flow as it came.
+/// Builds a response (reset, ICMP error, echo reply or neighbour advertisement) or translates an
+/// ICMP error, as the plan requires.
 #[inline(always)]
-pub fn make<F: Frame>(
+pub fn build_control_packet<F: Frame>(
     frame: &mut F,
     headers: &Headers,
-    work: &mut Work,
-    plan: Plan,
+    scratch: &mut Scratch,
+    plan: PacketPlan,
 ) -> Result<(), Verdict> {
     if F::HOOK == Hook::TcEgress {
-        return composed(frame, headers, work, plan.step);
+        return write_control_packet(frame, headers, scratch, plan.step);
     }
-    compose(frame.context(), number(Ok(plan))).map(drop)
+    control_packet_stage(frame.context(), encode_outcome(Ok(plan))).map(drop)
 }

@@ -1,244 +1,263 @@
-//! Answers to those who ask for the link address of a claimed address: ARP requests
-//! (RFC 826) and neighbour solicitations (RFC 4861), at XDP, for as long as the agent
-//! vouches for what it has claimed.
+//! The ARP and NDP responder. Answers ARP requests (RFC 826) and neighbour solicitations (RFC 4861)
+//! for claimed addresses at XDP, until the deadline that the agent keeps renewing expires.
 
 use aya_ebpf::helpers::generated::bpf_ktime_get_boot_ns;
 use lb_common::{Addr, Claim, Family, Hook, Verdict, checksum};
 
 use crate::{
-    maps::{CLAIMS, DEVICES, LEASE},
+    maps::{ARP_DEADLINE, CLAIMS, DEVICES},
     packet::{
         frame::{Context, Frame},
         headers::Headers,
-        protocol::{ETH_LEN, ICMPV6, IPV6_LEN, is_unicast, pseudo},
-        view::View,
+        protocol::{ETH_HEADER_LEN, ICMPV6, IPV6_HEADER_LEN, is_unicast, pseudo_header_sum},
+        view::PacketView,
     },
     support::{
         counters,
-        plan::{Plan, Step},
-        scratch::Work,
+        plan::{PacketPlan, Step},
+        scratch::Scratch,
     },
 };
 
-const BROADCAST: [u8; 6] = [0xff; 6];
-/// How an ARP packet for IPv4 over Ethernet begins, and the EtherType before it.
-const ARP: [u16; 4] = [
+const BROADCAST_MAC: [u8; 6] = [0xff; 6];
+/// The EtherType and fixed header fields of an ARP packet for IPv4 over Ethernet.
+const ARP_PREFIX: [u16; 4] = [
     0x0806_u16.to_be(),
     1_u16.to_be(),
     0x0800_u16.to_be(),
     0x0604_u16.to_be(),
 ];
-const REQUEST: u16 = 1_u16.to_be();
-const REPLY: u16 = 2_u16.to_be();
-/// Offsets in the frame, that of the operation being the first.
-const OPERATION: usize = 20;
-const SENDER: usize = 22;
-const SENDER_IP: usize = 28;
-const TARGET_IP: usize = 38;
+const ARP_REQUEST: u16 = 1_u16.to_be();
+const ARP_REPLY: u16 = 2_u16.to_be();
+/// Offset of the ARP operation field from the start of the Ethernet frame.
+const ARP_OPERATION_OFFSET: usize = 20;
+const ARP_SENDER_MAC_OFFSET: usize = 22;
+const ARP_SENDER_IP_OFFSET: usize = 28;
+const ARP_TARGET_IP_OFFSET: usize = 38;
 
-/// Where ICMPv6 begins: a solicitation has neither tags nor extension headers.
-const ICMP: usize = ETH_LEN + IPV6_LEN;
-/// Length of a solicitation, and of an advertisement, without options.
-const MESSAGE: usize = 24;
-/// Where the options begin.
-const OPTIONS: usize = ICMP + MESSAGE;
-/// Length of the shortest option; all are multiples of it.
-const UNIT: usize = 8;
-/// Most units of options that are read. Usual are one, and a nonce of one (RFC 7527).
-const MAX_UNITS: usize = 4;
-/// Type of a solicitation, and its code.
+/// Offset of the ICMPv6 header. Solicitations with VLAN tags or extension headers are not answered.
+const ICMPV6_OFFSET: usize = ETH_HEADER_LEN + IPV6_HEADER_LEN;
+/// Length in bytes of a neighbour solicitation or advertisement without options.
+const NDP_MESSAGE_LEN: usize = 24;
+/// Offset of the first NDP option from the start of the Ethernet frame.
+const NDP_OPTIONS_OFFSET: usize = ICMPV6_OFFSET + NDP_MESSAGE_LEN;
+/// The unit of NDP option lengths, in bytes. Every option is a multiple of this length.
+const OPTION_UNIT: usize = 8;
+/// Maximum total length of the NDP options that are parsed, in 8-byte units. A typical solicitation
+/// has one unit, plus one for a nonce (RFC 7527).
+const MAX_OPTION_UNITS: usize = 4;
+/// ICMPv6 type and code of a neighbour solicitation.
 const SOLICITATION: [u8; 2] = [135, 0];
-/// Type of an advertisement.
+/// ICMPv6 type of a neighbour advertisement.
 const ADVERTISEMENT: u8 = 136;
-/// Options: the link address of who asks, and of what was asked for.
-const SOURCE_LINK: u8 = 1;
-/// See [`SOURCE_LINK`].
-const TARGET_LINK: u8 = 2;
-/// Flag of an advertisement: somebody asked for it.
-const SOLICITED: u8 = 0x40;
-/// Flag of an advertisement: it replaces what the neighbours know.
-const OVERRIDE: u8 = 0x20;
-/// All nodes on the link, and where frames to them go.
+/// NDP option type for the source link-layer address.
+const OPTION_SOURCE_MAC: u8 = 1;
+/// NDP option type for the target link-layer address.
+const OPTION_TARGET_MAC: u8 = 2;
+/// The Solicited flag of a neighbour advertisement: it is sent in response to a solicitation.
+const FLAG_SOLICITED: u8 = 0x40;
+/// The Override flag of a neighbour advertisement: it replaces existing neighbour cache entries.
+const FLAG_OVERRIDE: u8 = 0x20;
+/// The IPv6 all-nodes multicast address, `ff02::1`.
 const ALL_NODES: [u32; 4] = [0xff02_0000_u32.to_be(), 0, 0, 1_u32.to_be()];
-/// See [`ALL_NODES`].
-const ALL_NODES_LINK: [u8; 6] = [0x33, 0x33, 0, 0, 0, 1];
+/// The multicast MAC address that corresponds to `ff02::1`.
+const ALL_NODES_MAC: [u8; 6] = [0x33, 0x33, 0, 0, 0, 1];
 
-/// Answers a frame that is no IP packet, where it is an ARP request for a claimed address.
-/// An error is the verdict on one that is not answered.
+/// Turns a non-IP frame into an ARP reply if it is an ARP request for a claimed address. `Err`
+/// holds the verdict for a frame that is not answered.
 #[inline(always)]
-pub fn arp<F: Frame>(frame: &mut F) -> Result<(), Verdict> {
+pub fn answer_arp_request<F: Frame>(frame: &mut F) -> Result<(), Verdict> {
     let ctx = frame.context();
-    let work = Work::of(F::HOOK)?;
-    asks_by_arp(ctx.view, work).ok_or(Verdict::NotIp)?;
-    admit(ctx, work, BROADCAST, Verdict::NotIp)?;
-    reply(frame, work)?;
-    counters::answered(&work.claim);
+    let scratch = Scratch::for_hook(F::HOOK)?;
+    parse_arp_request(ctx.view, scratch).ok_or(Verdict::NotIp)?;
+    check_request_is_for_claim(ctx, scratch, BROADCAST_MAC, Verdict::NotIp)?;
+    write_arp_reply(frame, scratch)?;
+    counters::add_arp_ndp_response(&scratch.requested_claim);
     Ok(())
 }
 
-/// Whether the frame is an ARP request that may be answered; what it asks for is then in
-/// [`Work::claim`], and who asks in [`Work::link`].
+/// Parses an ARP request, and returns `None` if it must not be answered. Stores the target IP in
+/// [`Scratch::requested_claim`] and the sender's MAC address in [`Scratch::macs`].
 ///
-/// Who announces an address as its own asks nobody, and nobody can be answered as a group.
-/// One without an address yet probes whether it is free, and is told that it is not.
+/// Gratuitous ARP and requests from a multicast MAC address are ignored. An ARP probe (sender IP
+/// 0.0.0.0) is answered, so that its sender learns that the address is in use.
 #[inline(always)]
-pub fn asks_by_arp(view: View<'_>, work: &mut Work) -> Option<()> {
-    let [kind, hardware, protocol, lengths, operation]: [u16; 5] = view.load(12)?;
-    if [kind, hardware, protocol, lengths] != ARP || operation != REQUEST {
+pub fn parse_arp_request(view: PacketView<'_>, scratch: &mut Scratch) -> Option<()> {
+    let [ethertype, hardware, protocol, lengths, operation]: [u16; 5] = view.load(12)?;
+    if [ethertype, hardware, protocol, lengths] != ARP_PREFIX || operation != ARP_REQUEST {
         return None;
     }
-    let sender: [u8; 6] = view.load(SENDER)?;
-    if !is_station(sender) {
+    let sender_mac: [u8; 6] = view.load(ARP_SENDER_MAC_OFFSET)?;
+    if !is_unicast_mac(sender_mac) {
         return None;
     }
-    let from: u32 = view.load(SENDER_IP)?;
-    let target: u32 = view.load(TARGET_IP)?;
-    work.link[0] = sender;
-    work.claim.addr = Addr::from_v4_word(target);
-    (from != target).then_some(())
+    let sender_ip: u32 = view.load(ARP_SENDER_IP_OFFSET)?;
+    let target_ip: u32 = view.load(ARP_TARGET_IP_OFFSET)?;
+    scratch.macs[0] = sender_mac;
+    scratch.requested_claim.addr = Addr::from_v4_word(target_ip);
+    (sender_ip != target_ip).then_some(())
 }
 
-/// Turns the request into the reply: from the link address in the second place of
-/// [`Work::link`] to the one in the first.
+/// Rewrites an ARP request in place into its reply. [`Scratch::macs`] holds the reply's destination
+/// and source MAC addresses.
 #[inline(always)]
-pub fn reply<F: Frame>(frame: &mut F, work: &Work) -> Result<(), Verdict> {
-    let from: [u16; 2] = frame
+pub fn write_arp_reply<F: Frame>(frame: &mut F, scratch: &Scratch) -> Result<(), Verdict> {
+    let sender_ip: [u16; 2] = frame
         .context()
         .view
-        .load(SENDER_IP)
+        .load(ARP_SENDER_IP_OFFSET)
         .ok_or(Verdict::EmitFailed)?;
-    let [asker, own] = work.link;
-    frame.store(0, work.link)?;
-    frame.store(OPERATION, REPLY)?;
-    frame.store(SENDER, own)?;
-    frame.store(SENDER_IP, work.claim.addr.v4_word())?;
-    frame.store(SENDER_IP + 4, asker)?;
-    frame.store(TARGET_IP, from)
+    let [sender_mac, own_mac] = scratch.macs;
+    frame.write_bytes_at(0, scratch.macs)?;
+    frame.write_bytes_at(ARP_OPERATION_OFFSET, ARP_REPLY)?;
+    frame.write_bytes_at(ARP_SENDER_MAC_OFFSET, own_mac)?;
+    frame.write_bytes_at(ARP_SENDER_IP_OFFSET, scratch.requested_claim.addr.v4_word())?;
+    frame.write_bytes_at(ARP_SENDER_IP_OFFSET + 4, sender_mac)?;
+    frame.write_bytes_at(ARP_TARGET_IP_OFFSET, sender_ip)
 }
 
-/// The plan for a packet of neighbour discovery.
+/// Returns the plan for an NDP packet: send an advertisement if it solicits a claimed address.
 #[inline(always)]
-pub fn solicited(ctx: Context<'_>, headers: &Headers, work: &mut Work) -> Result<Plan, Verdict> {
-    if ctx.hook != Hook::Xdp || !solicits(ctx.view, headers, work) {
+pub fn plan_ndp_response(
+    ctx: Context<'_>,
+    headers: &Headers,
+    scratch: &mut Scratch,
+) -> Result<PacketPlan, Verdict> {
+    if ctx.hook != Hook::Xdp || !parse_solicitation(ctx.view, headers, scratch) {
         return Err(Verdict::NotOurs);
     }
-    let [_, a, b, c] = work.claim.addr.words()[3].to_ne_bytes();
-    let group = [0x33, 0x33, 0xff, a, b, c];
-    admit(ctx, work, group, Verdict::NotOurs)?;
-    Ok(Step::Advertise.with(Verdict::NdpAnswered))
+    let [_, a, b, c] = scratch.requested_claim.addr.words()[3].to_ne_bytes();
+    let multicast_mac = [0x33, 0x33, 0xff, a, b, c];
+    check_request_is_for_claim(ctx, scratch, multicast_mac, Verdict::NotOurs)?;
+    Ok(Step::SendNeighbourAdvertisement.with_verdict(Verdict::NdpAnswered))
 }
 
-/// Whether the packet is a solicitation that may be answered (RFC 4861 section 7.1.1); what
-/// it asks for is then in [`Work::claim`], the link address to answer to in [`Work::link`],
-/// and the addresses of the answer in [`Work::to`].
+/// Validates a neighbour solicitation (RFC 4861 section 7.1.1) and returns whether it may be
+/// answered. Stores the target address in [`Scratch::requested_claim`], the response's destination
+/// MAC address in [`Scratch::macs`], and the response's IP addresses in [`Scratch::translated`].
 ///
-/// With extension headers it is none: fragments are forbidden (RFC 6980), others unheard of.
+/// Solicitations with extension headers are rejected: fragments are forbidden (RFC 6980), and other
+/// headers do not occur in practice.
 #[inline(always)]
-pub fn solicits(view: View<'_>, headers: &Headers, work: &mut Work) -> bool {
-    let len = (headers.ip_len as usize).wrapping_sub(IPV6_LEN);
-    let units = len.wrapping_sub(MESSAGE) / UNIT;
-    if headers.l3() != ETH_LEN
-        || headers.l4() != ICMP
+pub fn parse_solicitation(view: PacketView<'_>, headers: &Headers, scratch: &mut Scratch) -> bool {
+    let len = (headers.ip_len as usize).wrapping_sub(IPV6_HEADER_LEN);
+    let units = len.wrapping_sub(NDP_MESSAGE_LEN) / OPTION_UNIT;
+    if headers.l3_offset() != ETH_HEADER_LEN
+        || headers.l4_offset() != ICMPV6_OFFSET
         || headers.ttl != 255
-        || len < MESSAGE
-        || !len.is_multiple_of(UNIT)
-        || units > MAX_UNITS
+        || len < NDP_MESSAGE_LEN
+        || !len.is_multiple_of(OPTION_UNIT)
+        || units > MAX_OPTION_UNITS
     {
         return false;
     }
-    let Some([first, _, a, b, c, d]) = view.load::<[u32; 6]>(ICMP) else {
+    let Some([first, _, a, b, c, d]) = view.load::<[u32; 6]>(ICMPV6_OFFSET) else {
         return false;
     };
-    let [kind, code, ..] = first.to_ne_bytes();
+    let [icmp_type, code, ..] = first.to_ne_bytes();
     let target = Addr::from_words([a, b, c, d]);
     let (src, dst) = (&headers.tuple.src, &headers.tuple.dst);
-    // An IPv4 address in there would be taken for one.
-    if [kind, code] != SOLICITATION || !is_unicast(&target) || target.family() == Family::V4 {
+    // An IPv4-mapped target would be mistaken for an IPv4 address.
+    if [icmp_type, code] != SOLICITATION || !is_unicast(&target) || target.family() == Family::V4 {
         return false;
     }
-    let group = is_group_of(dst, &target);
-    if !group && *dst != target {
+    let is_multicast = is_solicited_node_address(dst, &target);
+    if !is_multicast && *dst != target {
         return false;
     }
-    if !is_intact(view, headers, len) {
+    if !has_valid_checksum(view, headers, len) {
         return false;
     }
-    let Some(link) = source_link(view, units, work) else {
+    let Some(has_source_mac) = parse_source_mac_option(view, units, scratch) else {
         return false;
     };
-    work.claim.addr = target;
-    work.to.src = target;
-    work.to.dst = *src;
+    scratch.requested_claim.addr = target;
+    scratch.translated.src = target;
+    scratch.translated.dst = *src;
     if src.is_unspecified() {
-        // Somebody is about to take the address: all are told that it is taken.
-        work.to.dst = Addr::from_words(ALL_NODES);
-        work.link[0] = ALL_NODES_LINK;
-        return group && !link;
+        // Duplicate address detection: advertise to all nodes that the address is in use.
+        scratch.translated.dst = Addr::from_words(ALL_NODES);
+        scratch.macs[0] = ALL_NODES_MAC;
+        return is_multicast && !has_source_mac;
     }
-    link && is_unicast(src) && *src != target && is_station(work.link[0])
+    has_source_mac && is_unicast(src) && *src != target && is_unicast_mac(scratch.macs[0])
 }
 
-/// Whether `dst` is the group that solicitations for `target` go to (RFC 4291 section 2.7.1).
+/// Returns whether `dst` is the solicited-node multicast address of `target` (RFC 4291 section
+/// 2.7.1).
 #[inline(always)]
-fn is_group_of(dst: &Addr, target: &Addr) -> bool {
+fn is_solicited_node_address(dst: &Addr, target: &Addr) -> bool {
     let [a, b, c, d] = dst.words();
     let [_, x, y, z] = target.words()[3].to_ne_bytes();
     let last = u32::from_ne_bytes([0xff, x, y, z]);
     [a, b, c, d] == [ALL_NODES[0], 0, 1_u32.to_be(), last]
 }
 
-/// Whether the checksum over `len` bytes is right.
+/// Returns whether the checksum of an ICMPv6 message of `len` bytes is correct.
 #[inline(always)]
-fn is_intact(view: View<'_>, headers: &Headers, len: usize) -> bool {
-    let mut total = pseudo(&headers.tuple, ICMPV6, len);
-    for word in 0..(MESSAGE + MAX_UNITS * UNIT) / 4 {
+fn has_valid_checksum(view: PacketView<'_>, headers: &Headers, len: usize) -> bool {
+    let mut total = pseudo_header_sum(&headers.tuple, ICMPV6, len);
+    for word in 0..(NDP_MESSAGE_LEN + MAX_OPTION_UNITS * OPTION_UNIT) / 4 {
         if word * 4 >= len {
             break;
         }
-        let Some(bytes) = view.load::<u32>(ICMP + word * 4) else {
+        let Some(bytes) = view.load::<u32>(ICMPV6_OFFSET + word * 4) else {
             return false;
         };
         total += u64::from(bytes);
     }
-    checksum::finish(total) == 0
+    checksum::checksum_from_sum(total) == 0
 }
 
-/// Whether there is a link address of who asks among options of so many units, which is then
-/// in [`Work::link`]; none where the options are not what options are.
+/// Searches the NDP options for the source link-layer address and stores it in [`Scratch::macs`].
+/// Returns whether it was present, or `None` if the options are malformed. `units` is their total
+/// length in 8-byte units.
 #[inline(always)]
-fn source_link(view: View<'_>, units: usize, work: &mut Work) -> Option<bool> {
+fn parse_source_mac_option(
+    view: PacketView<'_>,
+    units: usize,
+    scratch: &mut Scratch,
+) -> Option<bool> {
     let mut found = false;
     let mut next = 0;
-    for unit in 0..MAX_UNITS {
-        // Only where an option begins.
+    for unit in 0..MAX_OPTION_UNITS {
+        // Skip units that are not the start of an option.
         if unit >= units || unit != next {
             continue;
         }
-        let [kind, size, a, b, c, d, e, f]: [u8; UNIT] = view.load(OPTIONS + unit * UNIT)?;
+        let [option_type, size, a, b, c, d, e, f]: [u8; OPTION_UNIT] =
+            view.load(NDP_OPTIONS_OFFSET + unit * OPTION_UNIT)?;
         if size == 0 {
             return None;
         }
-        if kind == SOURCE_LINK {
+        if option_type == OPTION_SOURCE_MAC {
             found = true;
-            work.link[0] = [a, b, c, d, e, f];
+            scratch.macs[0] = [a, b, c, d, e, f];
         }
         next += usize::from(size);
     }
     (next == units).then_some(found)
 }
 
-/// Turns a solicitation into the advertisement that answers it: from the link address in
-/// the second place of [`Work::link`] to the one in the first.
+/// Rewrites a neighbour solicitation in place into a neighbour advertisement. [`Scratch::macs`]
+/// holds the advertisement's destination and source MAC addresses.
 #[inline(always)]
-pub fn advertise<F: Frame>(frame: &mut F, work: &Work) -> Result<(), Verdict> {
+pub fn write_neighbour_advertisement<F: Frame>(
+    frame: &mut F,
+    scratch: &Scratch,
+) -> Result<(), Verdict> {
     if F::HOOK != Hook::Xdp {
         return Err(Verdict::EmitFailed);
     }
-    const LEN: usize = MESSAGE + UNIT;
-    let [a, b, c, d] = work.claim.addr.words();
-    let [_, [m, n, o, p, q, r]] = work.link;
-    let asked = work.to.dst.words() != ALL_NODES;
-    let flags = if asked { SOLICITED } else { OVERRIDE };
+    const LEN: usize = NDP_MESSAGE_LEN + OPTION_UNIT;
+    let [a, b, c, d] = scratch.requested_claim.addr.words();
+    let [_, [m, n, o, p, q, r]] = scratch.macs;
+    let is_solicited = scratch.translated.dst.words() != ALL_NODES;
+    let flags = if is_solicited {
+        FLAG_SOLICITED
+    } else {
+        FLAG_OVERRIDE
+    };
     let mut message = [
         u32::from_ne_bytes([ADVERTISEMENT, 0, 0, 0]),
         u32::from_ne_bytes([flags, 0, 0, 0]),
@@ -246,52 +265,60 @@ pub fn advertise<F: Frame>(frame: &mut F, work: &Work) -> Result<(), Verdict> {
         b,
         c,
         d,
-        u32::from_ne_bytes([TARGET_LINK, 1, m, n]),
+        u32::from_ne_bytes([OPTION_TARGET_MAC, 1, m, n]),
         u32::from_ne_bytes([o, p, q, r]),
     ];
-    let mut total = pseudo(&work.to, ICMPV6, LEN);
+    let mut total = pseudo_header_sum(&scratch.translated, ICMPV6, LEN);
     for word in message {
         total += u64::from(word);
     }
-    let [high, low] = checksum::finish(total).to_ne_bytes();
+    let [high, low] = checksum::checksum_from_sum(total).to_ne_bytes();
     message[0] = u32::from_ne_bytes([ADVERTISEMENT, 0, high, low]);
-    frame.reshape(0, ICMP + LEN)?;
-    frame.store(0, work.link)?;
+    frame.resize(0, ICMPV6_OFFSET + LEN)?;
+    frame.write_bytes_at(0, scratch.macs)?;
     let first = u32::from_ne_bytes([0x60, 0, 0, 0]);
     let second = u32::from_ne_bytes([0, LEN as u8, ICMPV6, 255]);
-    frame.store(ETH_LEN, [first, second])?;
-    frame.store(ETH_LEN + 8, work.to.src.words())?;
-    frame.store(ETH_LEN + 24, work.to.dst.words())?;
-    frame.store(ICMP, message)?;
-    counters::answered(&work.claim);
+    frame.write_bytes_at(ETH_HEADER_LEN, [first, second])?;
+    frame.write_bytes_at(ETH_HEADER_LEN + 8, scratch.translated.src.words())?;
+    frame.write_bytes_at(ETH_HEADER_LEN + 24, scratch.translated.dst.words())?;
+    frame.write_bytes_at(ICMPV6_OFFSET, message)?;
+    counters::add_arp_ndp_response(&scratch.requested_claim);
     Ok(())
 }
 
-/// Whether one station can own the link address: it is not zero, and no group.
+/// Returns whether a MAC address is a valid unicast address: neither all zeros nor multicast.
 #[inline(always)]
-fn is_station(link: [u8; 6]) -> bool {
-    link != [0; 6] && link[0] & 1 == 0
+fn is_unicast_mac(mac: [u8; 6]) -> bool {
+    mac != [0; 6] && mac[0] & 1 == 0
 }
 
-/// Lets a question through that is for a claimed address, came to this interface or the
-/// `group` of those who are asked, and is not this interface's own. What is none is the
-/// stack's, with the verdict `other`.
+/// Checks that an ARP or NDP request should be answered, and counts it. The target must be claimed
+/// on this interface, the frame must be addressed to the interface or to `multicast_mac`, and it
+/// must not come from the interface itself; otherwise `pass_verdict` is returned. Also fails if the
+/// agent's deadline has expired.
 #[inline(always)]
-fn admit(ctx: Context<'_>, work: &mut Work, group: [u8; 6], other: Verdict) -> Result<(), Verdict> {
-    let Claim { ifindex, .. } = &mut work.claim;
+fn check_request_is_for_claim(
+    ctx: Context<'_>,
+    scratch: &mut Scratch,
+    multicast_mac: [u8; 6],
+    pass_verdict: Verdict,
+) -> Result<(), Verdict> {
+    let Claim { ifindex, .. } = &mut scratch.requested_claim;
     *ifindex = ctx.ifindex;
-    let count = CLAIMS.get_ptr_mut(&work.claim).ok_or(other)?;
-    // SAFETY: the hardware address of an entry changes with the interface's own.
-    let device = unsafe { DEVICES.get(ctx.ifindex) }.ok_or(other)?;
-    let to: [u8; 6] = ctx.view.load(0).ok_or(other)?;
-    if to != device.mac && to != group || work.link[0] == device.mac {
-        return Err(other);
+    let counters = CLAIMS
+        .get_ptr_mut(&scratch.requested_claim)
+        .ok_or(pass_verdict)?;
+    // SAFETY: the entry's MAC address changes only when the interface's MAC address does.
+    let device = unsafe { DEVICES.get(ctx.ifindex) }.ok_or(pass_verdict)?;
+    let dst_mac: [u8; 6] = ctx.view.load(0).ok_or(pass_verdict)?;
+    if dst_mac != device.mac && dst_mac != multicast_mac || scratch.macs[0] == device.mac {
+        return Err(pass_verdict);
     }
-    work.link[1] = device.mac;
-    counters::asked(count);
-    // SAFETY: a helper without arguments.
+    scratch.macs[1] = device.mac;
+    counters::add_arp_ndp_request(counters);
+    // SAFETY: the helper takes no arguments.
     let now = unsafe { bpf_ktime_get_boot_ns() };
-    if LEASE.get(0).is_none_or(|until| *until <= now) {
+    if ARP_DEADLINE.get(0).is_none_or(|deadline| *deadline <= now) {
         return Err(Verdict::ClaimExpired);
     }
     Ok(())

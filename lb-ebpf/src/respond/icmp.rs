@@ -1,12 +1,12 @@
-//! ICMP errors about flows, and pings.
+//! Translation of ICMP errors for load-balanced flows, and replies to pings.
 //!
-//! An error quotes the packet that it is about as that looked where the error arose.
-//! Whoever sent that packet must find in it what he sent, or he takes the error for
-//! somebody else's (RFC 5508 section 4): outer and quoted headers are translated alike.
+//! An ICMP error quotes the original packet as it looked where the error occurred. The sender
+//! accepts the error only if the quote matches what it sent (RFC 5508 section 4), so both the outer
+//! and the quoted headers are translated.
 
 use lb_common::{
-    Addr, AddressUse, BackendId, Family, Flow, FlowState, Mode, Protocol, Tuple, Verdict,
-    checksum::Delta,
+    Addr, AddressRoles, BackendId, Family, Flow, FlowState, Mode, Protocol, Tuple, Verdict,
+    checksum::ChecksumDelta,
 };
 
 use crate::{
@@ -15,269 +15,341 @@ use crate::{
         frame::{Context, Frame},
         headers::Headers,
         protocol::{
-            IPV4_CHECKSUM, IPV4_TTL, IPV6_HOPS, TTL, address_offsets, icmp_of, transport_checksum,
+            DEFAULT_TTL, IPV4_CHECKSUM_OFFSET, IPV4_TTL_OFFSET, IPV6_HOP_LIMIT_OFFSET,
+            address_offsets, checksum_offset_in_l4_header, icmp_protocol_for,
         },
-        view::Wire,
+        view::WireValue,
     },
     service::{new_flow, slots},
     support::{
-        plan::{Plan, Step, unserved},
-        scratch::Work,
+        plan::{PacketPlan, Step, no_service_verdict},
+        scratch::Scratch,
     },
 };
 
 /// Offset of the checksum in an ICMP header.
-const CHECKSUM: usize = 2;
+const ICMP_CHECKSUM_OFFSET: usize = 2;
 
-/// Plans for an error that came in.
+/// Returns the plan for an incoming ICMP error.
 #[inline(always)]
-pub fn inbound(ctx: Context<'_>, headers: &Headers, work: &mut Work) -> Result<Plan, Verdict> {
-    if let Some(plan) = host_flow::plan_inbound_error(ctx, headers, work) {
+pub fn plan_inbound_icmp_error(
+    ctx: Context<'_>,
+    headers: &Headers,
+    scratch: &mut Scratch,
+) -> Result<PacketPlan, Verdict> {
+    if let Some(plan) = host_flow::plan_inbound_error(ctx, headers, scratch) {
         return plan;
     }
-    if let Some(plan) = about(ctx, headers, work)? {
+    if let Some(plan) = plan_error_for_flow(ctx, headers, scratch)? {
         return Ok(plan);
     }
-    let tcp = headers.quoted.protocol == Protocol::Tcp as u8;
-    if work.arrival.usage.contains(AddressUse::VIP)
-        && tcp
-        && new_flow::may_give_back(ctx, headers, work)
+    let is_tcp = headers.quoted_tuple.protocol == Protocol::Tcp as u8;
+    if scratch.classification.dst_roles.contains(AddressRoles::VIP)
+        && is_tcp
+        && new_flow::try_target_previous_owner(ctx, headers, scratch)
     {
-        return Ok(Step::GiveBack.with(Verdict::Returned));
+        return Ok(Step::ForwardToPreviousOwner.with_verdict(Verdict::Returned));
     }
-    Err(unserved(work.arrival.usage, Verdict::VipError))
+    Err(no_service_verdict(
+        scratch.classification.dst_roles,
+        Verdict::VipError,
+    ))
 }
 
-/// Plans for an error about a packet of the VIP to a client, or of this node to a backend. The
-/// outer addresses are then in [`Work::to`], the packet to be quoted in [`Work::quoted`]. None
-/// where it is about no flow.
+/// Returns the plan for an ICMP error that quotes a packet from a VIP to a client, or from this
+/// node to a backend. Returns `None` if the quote matches no flow. Stores the new outer addresses
+/// in [`Scratch::translated`] and the new quote in [`Scratch::translated_quote`].
 #[inline(always)]
-fn about(ctx: Context<'_>, headers: &Headers, work: &mut Work) -> Result<Option<Plan>, Verdict> {
-    work.to = headers.tuple;
-    work.reply_key = headers.quoted.reversed();
-    if let Some((found, ends)) = entry::find(&work.reply_key) {
-        let flow = Flow::read(found.cell);
-        if flow.backend == BackendId::DIRECT {
-            work.quoted = ends.to.reversed();
-            return Ok(Some(Step::Deliver.with(Verdict::ErrorLocal)));
+fn plan_error_for_flow(
+    ctx: Context<'_>,
+    headers: &Headers,
+    scratch: &mut Scratch,
+) -> Result<Option<PacketPlan>, Verdict> {
+    scratch.translated = headers.tuple;
+    scratch.reply_tuple = headers.quoted_tuple.reversed();
+    if let Some((found, tuples)) = entry::find_flow_entry(&scratch.reply_tuple) {
+        let flow = Flow::from_entry(found.entry);
+        if flow.backend == BackendId::POD_IP {
+            scratch.translated_quote = tuples.translated.reversed();
+            return Ok(Some(Step::RewriteAndPass.with_verdict(Verdict::ErrorLocal)));
         }
-        let Some(backend) = flow::kept_backend(flow.backend, work.reply_key.protocol) else {
+        let Some(backend) =
+            flow::backend_for_established_flow(flow.backend, scratch.reply_tuple.protocol)
+        else {
             return Ok(None);
         };
-        let mode = flow::mode(backend, flow.state);
-        if mode != Mode::Local && ctx.is_handover() {
+        let mode = flow::effective_mode(backend, flow.state);
+        if mode != Mode::Local && ctx.is_dsr_from_peer() {
             return Err(Verdict::NotHere);
         }
         if mode == Mode::Dsr {
-            work.hop = backend.via;
-            return Ok(Some(Step::HandOver.with(Verdict::ErrorDsr)));
+            scratch.route_dst = backend.peer_addr;
+            return Ok(Some(Step::ForwardDsr.with_verdict(Verdict::ErrorDsr)));
         }
-        work.to.dst = backend.addr;
+        scratch.translated.dst = backend.addr;
         if mode == Mode::Local {
-            flow::redirect(&mut work.quoted, &work.reply_key, backend, mode);
-            if flow.state.has(FlowState::NAT) {
-                work.quoted.src_port = flow.port;
+            flow::dnat_tuple(
+                &mut scratch.translated_quote,
+                &scratch.reply_tuple,
+                backend,
+                mode,
+            );
+            if flow.state.contains(FlowState::NAT) {
+                scratch.translated_quote.src_port = flow.snat_port;
             }
-            work.quoted = work.quoted.reversed();
-            return Ok(Some(Step::Deliver.with(Verdict::ErrorLocal)));
+            scratch.translated_quote = scratch.translated_quote.reversed();
+            return Ok(Some(Step::RewriteAndPass.with_verdict(Verdict::ErrorLocal)));
         }
-        work.quoted = ends.to.reversed();
-        work.to.src = ends.to.src;
-        work.hop = backend.addr;
-        return Ok(Some(Step::Send.with(Verdict::ErrorNat)));
+        scratch.translated_quote = tuples.translated.reversed();
+        scratch.translated.src = tuples.translated.src;
+        scratch.route_dst = backend.addr;
+        return Ok(Some(
+            Step::RewriteAndForward.with_verdict(Verdict::ErrorNat),
+        ));
     }
-    let ends = match entry::find_reply(&work.reply_key) {
-        Some((_, ends)) if !ctx.is_handover() => ends,
-        _ => return unrecorded(ctx, work),
+    let tuples = match entry::find_flow_by_reply(&scratch.reply_tuple) {
+        Some((_, tuples)) if !ctx.is_dsr_from_peer() => tuples,
+        _ => return plan_error_for_stateless_flow(ctx, scratch),
     };
-    work.quoted = ends.from;
-    work.to.src = ends.from.dst;
-    work.to.dst = ends.from.src;
-    work.hop = ends.from.src;
-    Ok(Some(Step::Send.with(Verdict::ErrorReply)))
+    scratch.translated_quote = tuples.original;
+    scratch.translated.src = tuples.original.dst;
+    scratch.translated.dst = tuples.original.src;
+    scratch.route_dst = tuples.original.src;
+    Ok(Some(
+        Step::RewriteAndForward.with_verdict(Verdict::ErrorReply),
+    ))
 }
 
-/// The same, about a packet of a connection without a record.
+/// Returns the plan for an ICMP error that quotes a packet of a stateless flow, which has no flow
+/// entry.
 #[inline(always)]
-fn unrecorded(ctx: Context<'_>, work: &mut Work) -> Result<Option<Plan>, Verdict> {
-    let Some(backend) = slots::unrecorded(&work.reply_key) else {
+fn plan_error_for_stateless_flow(
+    ctx: Context<'_>,
+    scratch: &mut Scratch,
+) -> Result<Option<PacketPlan>, Verdict> {
+    let Some(backend) = slots::backend_of_stateless_flow(&scratch.reply_tuple) else {
         return Ok(None);
     };
     if backend.mode() == Mode::Local {
-        flow::redirect(&mut work.quoted, &work.reply_key, backend, Mode::Local);
-        work.quoted = work.quoted.reversed();
-        work.to.dst = backend.addr;
-        return Ok(Some(Step::Deliver.with(Verdict::ErrorLocal)));
+        flow::dnat_tuple(
+            &mut scratch.translated_quote,
+            &scratch.reply_tuple,
+            backend,
+            Mode::Local,
+        );
+        scratch.translated_quote = scratch.translated_quote.reversed();
+        scratch.translated.dst = backend.addr;
+        return Ok(Some(Step::RewriteAndPass.with_verdict(Verdict::ErrorLocal)));
     }
-    if ctx.is_handover() {
+    if ctx.is_dsr_from_peer() {
         return Err(Verdict::NotHere);
     }
-    work.hop = backend.via;
-    Ok(Some(Step::HandOver.with(Verdict::ErrorDsr)))
+    scratch.route_dst = backend.peer_addr;
+    Ok(Some(Step::ForwardDsr.with_verdict(Verdict::ErrorDsr)))
 }
 
-/// Plans for an error that leaves, about a client's packet to a local backend: it is then
-/// the VIP's, about a packet to the VIP.
+/// Returns the plan for an outgoing ICMP error about a client's packet to a local backend. The
+/// error is rewritten so that it comes from the VIP and quotes a packet to the VIP.
 #[inline(always)]
-pub fn outbound(headers: &Headers, work: &mut Work) -> Result<Plan, Verdict> {
-    work.reply_key = headers.quoted.reversed();
-    work.to = headers.tuple;
-    if let Some((_, ends)) = entry::find_reply(&work.reply_key) {
-        work.quoted = ends.from;
+pub fn plan_outbound_icmp_error(
+    headers: &Headers,
+    scratch: &mut Scratch,
+) -> Result<PacketPlan, Verdict> {
+    scratch.reply_tuple = headers.quoted_tuple.reversed();
+    scratch.translated = headers.tuple;
+    if let Some((_, tuples)) = entry::find_flow_by_reply(&scratch.reply_tuple) {
+        scratch.translated_quote = tuples.original;
     } else {
-        let primary = pod_ip::primary(&work.reply_key).ok_or(Verdict::NotOurs)?;
-        if !pod_ip::restores(primary) || pod_ip::is_known(&work.reply_key) {
+        let rev_nat =
+            pod_ip::lookup_stateless_rev_nat(&scratch.reply_tuple).ok_or(Verdict::NotOurs)?;
+        if !pod_ip::is_stateless_rev_nat_active(rev_nat)
+            || pod_ip::has_pod_ip_flow(&scratch.reply_tuple)
+        {
             return Err(Verdict::NotOurs);
         }
-        work.quoted = headers.quoted;
-        work.quoted.dst = primary.addr;
-        work.quoted.dst_port = primary.port;
+        scratch.translated_quote = headers.quoted_tuple;
+        scratch.translated_quote.dst = rev_nat.addr;
+        scratch.translated_quote.dst_port = rev_nat.port;
     }
-    work.to.src = work.quoted.dst;
-    Ok(Step::Deliver.with(Verdict::ErrorReply))
+    scratch.translated.src = scratch.translated_quote.dst;
+    Ok(Step::RewriteAndPass.with_verdict(Verdict::ErrorReply))
 }
 
-/// Rewrites an error's addresses to those of [`Work::to`] and the quoted packet to
-/// [`Work::quoted`], with all checksums.
+/// Rewrites an ICMP error's outer addresses to [`Scratch::translated`] and its quoted packet to
+/// [`Scratch::translated_quote`], and updates all checksums.
 #[inline(always)]
-pub fn translate<F: Frame>(
+pub fn translate_icmp_error<F: Frame>(
     frame: &mut F,
     headers: &Headers,
-    work: &Work,
-    hop: bool,
+    scratch: &Scratch,
+    decrement_ttl: bool,
 ) -> Result<(), Verdict> {
-    let (from, to) = (&headers.tuple, &work.to);
+    let (from, to) = (&headers.tuple, &scratch.translated);
     let family = from.family();
-    let addresses = Delta::NONE
-        .addr(&from.src, &to.src)
-        .addr(&from.dst, &to.dst);
-    let mut message = quoted(frame, headers, &work.quoted, family)?;
-    let ttl = headers.ttl - u8::from(hop);
+    let address_delta = ChecksumDelta::NONE
+        .replace_addr(&from.src, &to.src)
+        .replace_addr(&from.dst, &to.dst);
+    let mut icmp_delta = rewrite_quoted_packet(frame, headers, &scratch.translated_quote, family)?;
+    let ttl = headers.ttl - u8::from(decrement_ttl);
     match family {
         Family::V4 => {
             let old = u16::from_ne_bytes([headers.ttl, from.protocol]);
             let new = u16::from_ne_bytes([ttl, from.protocol]);
-            let at = headers.l3() + IPV4_CHECKSUM;
-            let sum: u16 = load(frame, at)?;
-            frame.overwrite(headers.l3() + IPV4_TTL, new)?;
-            frame.overwrite(at, addresses.word16(old, new).apply(sum))?;
+            let offset = headers.l3_offset() + IPV4_CHECKSUM_OFFSET;
+            let checksum: u16 = read_at(frame, offset)?;
+            frame.write_and_update_skb_csum(headers.l3_offset() + IPV4_TTL_OFFSET, new)?;
+            frame.write_and_update_skb_csum(
+                offset,
+                address_delta.replace_u16(old, new).apply(checksum),
+            )?;
         }
         Family::V6 => {
-            frame.overwrite(headers.l3() + IPV6_HOPS, ttl)?;
-            // Its checksum covers the addresses.
-            message = message.addr(&from.src, &to.src).addr(&from.dst, &to.dst);
+            frame.write_and_update_skb_csum(headers.l3_offset() + IPV6_HOP_LIMIT_OFFSET, ttl)?;
+            // The ICMPv6 checksum also covers the outer addresses, through the pseudo-header.
+            icmp_delta = icmp_delta
+                .replace_addr(&from.src, &to.src)
+                .replace_addr(&from.dst, &to.dst);
         }
     }
     let (src, dst) = address_offsets(family);
-    address(frame, headers.l3() + src, &to.src, family)?;
-    address(frame, headers.l3() + dst, &to.dst, family)?;
-    change(frame, headers.l4() + CHECKSUM, |sum| message.apply(sum)).map(drop)
+    write_address(frame, headers.l3_offset() + src, &to.src, family)?;
+    write_address(frame, headers.l3_offset() + dst, &to.dst, family)?;
+    update_checksum_field(
+        frame,
+        headers.l4_offset() + ICMP_CHECKSUM_OFFSET,
+        |checksum| icmp_delta.apply(checksum),
+    )
+    .map(drop)
 }
 
-/// Rewrites the quoted packet; gives what that changes in the message's checksum.
+/// Rewrites the packet quoted in an ICMP error to the tuple `to`. Returns the resulting change to
+/// the ICMP checksum.
 #[inline(always)]
-fn quoted<F: Frame>(
+fn rewrite_quoted_packet<F: Frame>(
     frame: &mut F,
     headers: &Headers,
     to: &Tuple,
     family: Family,
-) -> Result<Delta, Verdict> {
-    let from = &headers.quoted;
-    let (l3, l4) = (headers.quoted_l3(), headers.quoted_l4());
-    let addresses = Delta::NONE
-        .addr(&from.src, &to.src)
-        .addr(&from.dst, &to.dst);
-    let both = addresses
-        .port(from.src_port, to.src_port)
-        .port(from.dst_port, to.dst_port);
-    let mut message = both;
+) -> Result<ChecksumDelta, Verdict> {
+    let from = &headers.quoted_tuple;
+    let (l3, l4) = (headers.quoted_l3_offset(), headers.quoted_l4_offset());
+    let address_delta = ChecksumDelta::NONE
+        .replace_addr(&from.src, &to.src)
+        .replace_addr(&from.dst, &to.dst);
+    let tuple_delta = address_delta
+        .replace_port(from.src_port, to.src_port)
+        .replace_port(from.dst_port, to.dst_port);
+    let mut icmp_delta = tuple_delta;
     if family == Family::V4 {
-        message = message.and(change(frame, l3 + IPV4_CHECKSUM, |sum| {
-            addresses.apply(sum)
-        })?);
+        icmp_delta = icmp_delta.combine(update_checksum_field(
+            frame,
+            l3 + IPV4_CHECKSUM_OFFSET,
+            |checksum| address_delta.apply(checksum),
+        )?);
     }
     let (src, dst) = address_offsets(family);
-    address(frame, l3 + src, &to.src, family)?;
-    address(frame, l3 + dst, &to.dst, family)?;
-    frame.overwrite(l4, [to.src_port.word(), to.dst_port.word()])?;
-    if let Some(offset) = transport_checksum(from.protocol) {
-        // Routers need not quote that far.
-        let there = l4 + offset + 2 <= headers.end();
-        if there && frame.context().view.load::<u16>(l4 + offset).is_some() {
-            let tcp = headers.quoted.protocol == Protocol::Tcp as u8;
-            let delta = change(frame, l4 + offset, |sum| {
-                if tcp {
-                    both.apply(sum)
+    write_address(frame, l3 + src, &to.src, family)?;
+    write_address(frame, l3 + dst, &to.dst, family)?;
+    frame.write_and_update_skb_csum(
+        l4,
+        [to.src_port.network_order(), to.dst_port.network_order()],
+    )?;
+    if let Some(offset) = checksum_offset_in_l4_header(from.protocol) {
+        // The quote may end before the transport checksum.
+        let is_quoted = l4 + offset + 2 <= headers.end_offset();
+        if is_quoted && frame.context().view.load::<u16>(l4 + offset).is_some() {
+            let is_tcp = headers.quoted_tuple.protocol == Protocol::Tcp as u8;
+            let delta = update_checksum_field(frame, l4 + offset, |checksum| {
+                if is_tcp {
+                    tuple_delta.apply(checksum)
                 } else {
-                    both.apply_udp(sum)
+                    tuple_delta.apply_udp(checksum)
                 }
             })?;
-            message = message.and(delta);
+            icmp_delta = icmp_delta.combine(delta);
         }
     }
-    Ok(message)
+    Ok(icmp_delta)
 }
 
-/// Makes an echo request the reply to it.
+/// Rewrites an ICMP or ICMPv6 echo request in place into an echo reply.
 #[inline(always)]
-pub fn echo<F: Frame>(frame: &mut F, headers: &Headers) -> Result<(), Verdict> {
+pub fn write_echo_reply<F: Frame>(frame: &mut F, headers: &Headers) -> Result<(), Verdict> {
     let family = headers.tuple.family();
-    let [dst, src]: [[u8; 6]; 2] = load(frame, 0)?;
-    frame.store(0, [src, dst])?;
+    let [dst, src]: [[u8; 6]; 2] = read_at(frame, 0)?;
+    frame.write_bytes_at(0, [src, dst])?;
     let (old_type, new_type): (u8, u8) = match family {
         Family::V4 => (8, 0),
         Family::V6 => (128, 129),
     };
-    let types = Delta::NONE.word16(
+    let type_delta = ChecksumDelta::NONE.replace_u16(
         u16::from_ne_bytes([old_type, 0]),
         u16::from_ne_bytes([new_type, 0]),
     );
-    let protocol = icmp_of(family);
+    let protocol = icmp_protocol_for(family);
     match family {
         Family::V4 => {
             let old = u16::from_ne_bytes([headers.ttl, protocol]);
-            let new = u16::from_ne_bytes([TTL, protocol]);
-            frame.overwrite(headers.l3() + IPV4_TTL, new)?;
-            change(frame, headers.l3() + IPV4_CHECKSUM, |sum| {
-                Delta::NONE.word16(old, new).apply(sum)
-            })?;
+            let new = u16::from_ne_bytes([DEFAULT_TTL, protocol]);
+            frame.write_and_update_skb_csum(headers.l3_offset() + IPV4_TTL_OFFSET, new)?;
+            update_checksum_field(
+                frame,
+                headers.l3_offset() + IPV4_CHECKSUM_OFFSET,
+                |checksum| ChecksumDelta::NONE.replace_u16(old, new).apply(checksum),
+            )?;
         }
-        Family::V6 => frame.overwrite(headers.l3() + IPV6_HOPS, TTL)?,
+        Family::V6 => frame
+            .write_and_update_skb_csum(headers.l3_offset() + IPV6_HOP_LIMIT_OFFSET, DEFAULT_TTL)?,
     }
-    let (at_src, at_dst) = address_offsets(family);
-    address(frame, headers.l3() + at_src, &headers.tuple.dst, family)?;
-    address(frame, headers.l3() + at_dst, &headers.tuple.src, family)?;
-    frame.overwrite(headers.l4(), new_type)?;
-    change(frame, headers.l4() + CHECKSUM, |sum| types.apply(sum)).map(drop)
+    let (src_offset, dst_offset) = address_offsets(family);
+    write_address(
+        frame,
+        headers.l3_offset() + src_offset,
+        &headers.tuple.dst,
+        family,
+    )?;
+    write_address(
+        frame,
+        headers.l3_offset() + dst_offset,
+        &headers.tuple.src,
+        family,
+    )?;
+    frame.write_and_update_skb_csum(headers.l4_offset(), new_type)?;
+    update_checksum_field(
+        frame,
+        headers.l4_offset() + ICMP_CHECKSUM_OFFSET,
+        |checksum| type_delta.apply(checksum),
+    )
+    .map(drop)
 }
 
 #[inline(always)]
-fn load<F: Frame, T: Wire>(frame: &F, offset: usize) -> Result<T, Verdict> {
+fn read_at<F: Frame, T: WireValue>(frame: &F, offset: usize) -> Result<T, Verdict> {
     frame.context().view.load(offset).ok_or(Verdict::EmitFailed)
 }
 
-/// Replaces a checksum; gives what that changes in a sum over it.
+/// Replaces the checksum field at `offset`. Returns the resulting change to any enclosing checksum.
 #[inline(always)]
-fn change<F: Frame>(
+fn update_checksum_field<F: Frame>(
     frame: &mut F,
     offset: usize,
-    new: impl Fn(u16) -> u16,
-) -> Result<Delta, Verdict> {
-    let old: u16 = load(frame, offset)?;
-    let new = new(old);
-    frame.overwrite(offset, new)?;
-    Ok(Delta::NONE.word16(old, new))
+    update: impl Fn(u16) -> u16,
+) -> Result<ChecksumDelta, Verdict> {
+    let old: u16 = read_at(frame, offset)?;
+    let new = update(old);
+    frame.write_and_update_skb_csum(offset, new)?;
+    Ok(ChecksumDelta::NONE.replace_u16(old, new))
 }
 
 #[inline(always)]
-fn address<F: Frame>(
+fn write_address<F: Frame>(
     frame: &mut F,
     offset: usize,
     addr: &Addr,
     family: Family,
 ) -> Result<(), Verdict> {
     match family {
-        Family::V4 => frame.overwrite(offset, addr.v4_word()),
-        Family::V6 => frame.overwrite(offset, addr.words()),
+        Family::V4 => frame.write_and_update_skb_csum(offset, addr.v4_word()),
+        Family::V6 => frame.write_and_update_skb_csum(offset, addr.words()),
     }
 }

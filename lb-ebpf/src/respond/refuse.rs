@@ -1,5 +1,5 @@
-//! Answers to packets that cannot go on: TCP RST (RFC 9293 section 3.10.7.1), ICMP and
-//! ICMPv6 errors (RFC 792, RFC 4443), made out of the packet itself.
+//! Error responses for packets that cannot be forwarded: TCP resets (RFC 9293 section 3.10.7.1) and
+//! ICMP or ICMPv6 errors (RFC 792, RFC 4443). Each is built in place from the offending packet.
 
 use lb_common::{Family, Verdict, checksum, flow::tcp_flag};
 
@@ -7,185 +7,216 @@ use crate::{
     conntrack::flow,
     packet::{
         frame::Frame,
-        headers::{Fragment, Headers, Payload},
-        protocol::{ICMP_LEN, TCP_LEN, icmp_of, is_unicast, network_len, pseudo, sum},
+        headers::{FragmentKind, Headers, PayloadKind},
+        protocol::{
+            ICMP_HEADER_LEN, TCP_HEADER_LEN, icmp_protocol_for, ip_header_len, is_unicast,
+            pseudo_header_sum, sum_header_words,
+        },
     },
     support::{
-        counters::{self, Answer},
-        scratch::Work,
+        counters::{self, ErrorResponse},
+        scratch::Scratch,
     },
 };
 
-/// Longest network header that an ICMP error quotes, extensions included.
-const MAX_QUOTED: usize = 128;
-/// Most 32-bit words of a quote, see [`room`].
-const QUOTE_WORDS: usize = room(Family::V6) / 4;
-/// Most 16-bit words of a link header behind the addresses: two tags and the EtherType.
-const LINK_WORDS: usize = 5;
+/// Maximum length in bytes of an IP header, including extension headers, for which an error
+/// response is sent.
+const MAX_QUOTED_IP_HEADER_LEN: usize = 128;
+/// Maximum length of the quoted packet in an ICMP error, in 32-bit words.
+const MAX_QUOTE_WORDS: usize = max_quote_len(Family::V6) / 4;
+/// Maximum number of 16-bit words after the MAC addresses in a link header: two VLAN tags and the
+/// EtherType.
+const MAX_LINK_HEADER_WORDS: usize = 5;
 
-/// Turns a packet that nobody serves into the answer to it.
+/// Rewrites a packet that no backend can serve into a TCP reset or an ICMP port unreachable error.
 #[inline(always)]
-pub fn refuse<F: Frame>(frame: &mut F, headers: &Headers) -> Result<(), Verdict> {
-    may_answer(headers, Answer::Refusal)?;
+pub fn write_refusal<F: Frame>(frame: &mut F, headers: &Headers) -> Result<(), Verdict> {
+    check_response_allowed(headers, ErrorResponse::Refusal)?;
     if headers.is_tcp() {
-        return reset(frame, headers);
+        return write_tcp_reset(frame, headers);
     }
     let type_code = match headers.tuple.family() {
         Family::V4 => [3, 3],
         Family::V6 => [1, 4],
     };
-    error(frame, headers, type_code, 0)
+    write_icmp_error(frame, headers, type_code, 0)
 }
 
-/// Turns a packet into the answer that tells its sender the MTU that it does not fit.
+/// Rewrites a packet that exceeds the MTU into an ICMP "fragmentation needed" or ICMPv6 "packet too
+/// big" error.
 #[inline(always)]
-pub fn too_big<F: Frame>(frame: &mut F, headers: &Headers, work: &Work) -> Result<(), Verdict> {
-    may_answer(headers, Answer::TooBig)?;
-    // SAFETY: the kernel wrote it, since the packet is too big; any number is valid.
-    let mtu = unsafe { work.fib.__bindgen_anon_1.mtu_result };
-    // Both families have it in the low half of the word behind the checksum.
+pub fn write_packet_too_big<F: Frame>(
+    frame: &mut F,
+    headers: &Headers,
+    scratch: &Scratch,
+) -> Result<(), Verdict> {
+    check_response_allowed(headers, ErrorResponse::TooBig)?;
+    // SAFETY: the FIB lookup wrote this union field because the packet is too big, and any bit
+    // pattern is valid.
+    let mtu = unsafe { scratch.fib.__bindgen_anon_1.mtu_result };
+    // In both ICMP and ICMPv6, the MTU goes into the low half of the word after the checksum.
     let type_code = match headers.tuple.family() {
         Family::V4 => [3, 4],
         Family::V6 => [2, 0],
     };
-    error(frame, headers, type_code, u32::from(mtu).to_be())
+    write_icmp_error(frame, headers, type_code, u32::from(mtu).to_be())
 }
 
-/// Whether this packet may be answered at all, and now. An ICMP error is never, nor an RST.
+/// Checks that this packet may get an error response and that the rate limit allows one. ICMP
+/// errors and TCP resets never get a response.
 #[inline(always)]
-fn may_answer(headers: &Headers, what: Answer) -> Result<(), Verdict> {
-    if headers.payload != Payload::Ports
+fn check_response_allowed(headers: &Headers, kind: ErrorResponse) -> Result<(), Verdict> {
+    if headers.payload != PayloadKind::Ports
         || headers.tcp_flags & tcp_flag::RST != 0
-        || headers.fragment == Fragment::Later
+        || headers.fragment == FragmentKind::Later
         || !is_unicast(&headers.tuple.src)
-        || headers.l4() - headers.l3() > MAX_QUOTED
+        || headers.l4_offset() - headers.l3_offset() > MAX_QUOTED_IP_HEADER_LEN
     {
         return Err(Verdict::RefusalSuppressed);
     }
-    if !counters::may_answer(what, flow::now()) {
+    if !counters::try_consume_rate_limit(kind, flow::current_tick()) {
         return Err(Verdict::RefusalLimited);
     }
     Ok(())
 }
 
-/// How much of a packet an ICMP error may quote: the whole error has 576 bytes at most
-/// (RFC 1812 section 4.3.2.3), or the least MTU of IPv6 (RFC 4443 section 2.4).
-const fn room(family: Family) -> usize {
-    let whole = match family {
+/// Returns the maximum number of bytes that an ICMP error may quote. The whole error must fit in
+/// 576 bytes for IPv4 (RFC 1812 section 4.3.2.3) or 1280 bytes for IPv6 (RFC 4443 section 2.4).
+const fn max_quote_len(family: Family) -> usize {
+    let max_error_len = match family {
         Family::V4 => 576,
         Family::V6 => 1280,
     };
-    whole - network_len(family) - ICMP_LEN
+    max_error_len - ip_header_len(family) - ICMP_HEADER_LEN
 }
 
 #[inline(always)]
-fn reset<F: Frame>(frame: &mut F, headers: &Headers) -> Result<(), Verdict> {
+fn write_tcp_reset<F: Frame>(frame: &mut F, headers: &Headers) -> Result<(), Verdict> {
     let view = frame.context().view;
     let [dst, src]: [[u8; 6]; 2] = view.load(0).ok_or(Verdict::EmitFailed)?;
-    let refused: [u32; 4] = view.load(headers.l4()).ok_or(Verdict::EmitFailed)?;
-    let answer = headers.tuple.reversed();
+    let original_header: [u32; 4] = view.load(headers.l4_offset()).ok_or(Verdict::EmitFailed)?;
+    let response = headers.tuple.reversed();
     let flags = headers.tcp_flags;
-    let (seq, ack, answer_flags) = if flags & tcp_flag::ACK != 0 {
-        (refused[2], 0, tcp_flag::RST)
+    let (seq, ack, response_flags) = if flags & tcp_flag::ACK != 0 {
+        (original_header[2], 0, tcp_flag::RST)
     } else {
-        // Acknowledges everything that the segment occupies, SYN and FIN included.
-        let headers_len = headers.l4() - headers.l3() + usize::from(headers.transport_len);
+        // Acknowledge the whole segment. SYN and FIN each count as one sequence number.
+        let headers_len =
+            headers.l4_offset() - headers.l3_offset() + usize::from(headers.l4_header_len);
         let payload = headers.ip_len.saturating_sub(headers_len as u32);
         let length =
             payload + u32::from(flags & tcp_flag::SYN != 0) + u32::from(flags & tcp_flag::FIN != 0);
-        let ack = u32::from_be(refused[1]).wrapping_add(length).to_be();
+        let ack = u32::from_be(original_header[1])
+            .wrapping_add(length)
+            .to_be();
         (0, ack, tcp_flag::RST | tcp_flag::ACK)
     };
-    let [a, b] = answer.src_port.word().to_ne_bytes();
-    let [c, d] = answer.dst_port.word().to_ne_bytes();
+    let [a, b] = response.src_port.network_order().to_ne_bytes();
+    let [c, d] = response.dst_port.network_order().to_ne_bytes();
     let mut tcp = [
         u32::from_ne_bytes([a, b, c, d]),
         seq,
         ack,
-        u32::from_ne_bytes([(TCP_LEN as u8 / 4) << 4, answer_flags, 0, 0]),
+        u32::from_ne_bytes([(TCP_HEADER_LEN as u8 / 4) << 4, response_flags, 0, 0]),
         0,
     ];
-    let total = sum(&tcp) + pseudo(&answer, answer.protocol, TCP_LEN);
-    let [high, low] = checksum::finish(total).to_ne_bytes();
+    let total =
+        sum_header_words(&tcp) + pseudo_header_sum(&response, response.protocol, TCP_HEADER_LEN);
+    let [high, low] = checksum::checksum_from_sum(total).to_ne_bytes();
     tcp[4] = u32::from_ne_bytes([high, low, 0, 0]);
 
-    // The link header stays, tags included, but for the addresses.
-    let l4 = headers.l3() + network_len(answer.family());
-    frame.reshape(0, l4 + TCP_LEN)?;
-    frame.store(0, [src, dst])?;
-    frame.network(headers.l3(), &answer, answer.protocol, TCP_LEN)?;
-    frame.store(l4, tcp)
+    // Keep the link header, including VLAN tags, and only swap the MAC addresses.
+    let l4 = headers.l3_offset() + ip_header_len(response.family());
+    frame.resize(0, l4 + TCP_HEADER_LEN)?;
+    frame.write_bytes_at(0, [src, dst])?;
+    frame.write_ip_header(
+        headers.l3_offset(),
+        &response,
+        response.protocol,
+        TCP_HEADER_LEN,
+    )?;
+    frame.write_bytes_at(l4, tcp)
 }
 
-/// Answers with an ICMP error of this type and code, `word` behind its checksum.
+/// Rewrites the packet into an ICMP error with the given type and code. `rest_of_header` is the
+/// word after the checksum.
 #[inline(always)]
-fn error<F: Frame>(
+fn write_icmp_error<F: Frame>(
     frame: &mut F,
     headers: &Headers,
-    [kind, code]: [u8; 2],
-    word: u32,
+    [icmp_type, code]: [u8; 2],
+    rest_of_header: u32,
 ) -> Result<(), Verdict> {
-    let answer = headers.tuple.reversed();
-    let family = answer.family();
-    let protocol = icmp_of(family);
-    let (l3, new) = (headers.l3(), network_len(family) + ICMP_LEN);
-    let quoted = (headers.ip_len as usize).min(room(family));
-    // New headers go in front; the packet's own stay where they are.
-    frame.reshape(new, l3 + new + quoted)?;
-    let mut total = u64::from(u32::from_ne_bytes([kind, code, 0, 0])) + u64::from(word);
+    let response = headers.tuple.reversed();
+    let family = response.family();
+    let protocol = icmp_protocol_for(family);
+    let (l3, added_len) = (headers.l3_offset(), ip_header_len(family) + ICMP_HEADER_LEN);
+    let quote_len = (headers.ip_len as usize).min(max_quote_len(family));
+    // Prepend the new headers. The original packet stays in place and becomes the quote.
+    frame.resize(added_len, l3 + added_len + quote_len)?;
+    let mut total =
+        u64::from(u32::from_ne_bytes([icmp_type, code, 0, 0])) + u64::from(rest_of_header);
     if family == Family::V6 {
-        total += pseudo(&answer, protocol, ICMP_LEN + quoted);
+        total += pseudo_header_sum(&response, protocol, ICMP_HEADER_LEN + quote_len);
     }
-    let quote = l3 + new;
+    let quote_offset = l3 + added_len;
     let view = frame.context().view;
-    if view.len() != quote + quoted {
+    if view.len() != quote_offset + quote_len {
         return Err(Verdict::EmitFailed);
     }
-    // Ends with the frame and not at `quoted`, and carries at once. So the verifier knows the same
-    // after any number of words, and walks what follows only once.
-    let mut words = 0_u32;
-    for word in 0..QUOTE_WORDS {
-        let Some(bytes) = view.load::<u32>(quote + word * 4) else {
+    // The loop stops at the end of the frame rather than at `quote_len`, and folds the carry at
+    // once. The verifier's state is then the same after any number of iterations, so it checks the
+    // following code only once.
+    let mut quote_sum = 0_u32;
+    for word in 0..MAX_QUOTE_WORDS {
+        let Some(bytes) = view.load::<u32>(quote_offset + word * 4) else {
             break;
         };
-        let sum = u64::from(words) + u64::from(bytes);
-        words = (sum + (sum >> 32)) as u32;
+        let sum = u64::from(quote_sum) + u64::from(bytes);
+        quote_sum = (sum + (sum >> 32)) as u32;
     }
-    total += u64::from(words);
-    // What is left of a packet that is quoted whole.
-    let whole = quoted & !3;
+    total += u64::from(quote_sum);
+    // Add the last one to three bytes if the quote's length is not a multiple of four.
+    let aligned_len = quote_len & !3;
     for byte in 0..3 {
-        if whole + byte >= quoted {
+        if aligned_len + byte >= quote_len {
             break;
         }
-        let last: u8 = view.load(quote + whole + byte).ok_or(Verdict::EmitFailed)?;
+        let last: u8 = view
+            .load(quote_offset + aligned_len + byte)
+            .ok_or(Verdict::EmitFailed)?;
         let mut bytes = [0; 4];
         bytes[byte] = last;
         total += u64::from(u32::from_ne_bytes(bytes));
     }
-    let [a, b] = checksum::finish(total).to_ne_bytes();
-    link(frame, l3, new)?;
-    frame.network(l3, &answer, protocol, ICMP_LEN + quoted)?;
-    let message = [u32::from_ne_bytes([kind, code, a, b]), word];
-    frame.store(l3 + network_len(family), message)
+    let [a, b] = checksum::checksum_from_sum(total).to_ne_bytes();
+    copy_link_header_swapping_macs(frame, l3, added_len)?;
+    frame.write_ip_header(l3, &response, protocol, ICMP_HEADER_LEN + quote_len)?;
+    let message = [u32::from_ne_bytes([icmp_type, code, a, b]), rest_of_header];
+    frame.write_bytes_at(l3 + ip_header_len(family), message)
 }
 
-/// Copies the link header of `len` bytes from `from` to the front, the addresses swapped.
+/// Copies the link header of `len` bytes from offset `from` to the start of the frame, and swaps
+/// its MAC addresses.
 #[inline(always)]
-fn link<F: Frame>(frame: &mut F, len: usize, from: usize) -> Result<(), Verdict> {
+fn copy_link_header_swapping_macs<F: Frame>(
+    frame: &mut F,
+    len: usize,
+    from: usize,
+) -> Result<(), Verdict> {
     let [dst, src]: [[u8; 6]; 2] = frame.context().view.load(from).ok_or(Verdict::EmitFailed)?;
-    frame.store(0, [src, dst])?;
-    for word in 0..LINK_WORDS {
-        let at = 12 + 2 * word;
-        if at >= len {
+    frame.write_bytes_at(0, [src, dst])?;
+    for word in 0..MAX_LINK_HEADER_WORDS {
+        let offset = 12 + 2 * word;
+        if offset >= len {
             break;
         }
         let bytes: u16 = frame
             .context()
             .view
-            .load(from + at)
+            .load(from + offset)
             .ok_or(Verdict::EmitFailed)?;
-        frame.store(at, bytes)?;
+        frame.write_bytes_at(offset, bytes)?;
     }
     Ok(())
 }

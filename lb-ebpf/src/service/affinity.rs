@@ -1,48 +1,51 @@
-//! What a service knows of its clients: who may use it, and where they were last.
+//! Per-client service rules: allowed source ranges and session affinity.
 
 use aya_ebpf::btf_maps::lpm_trie::Key;
-use lb_common::{Addr, Affinity, Backend, BackendId, Client, SlotTable};
+use lb_common::{Addr, Affinity, Backend, BackendId, ServiceClient, SlotTable};
 
 use crate::{
     conntrack::flow,
-    maps::{AFFINITY, AFFINITY_TICKS, SOURCES, dry_run},
+    maps::{AFFINITY, AFFINITY_TICKS, SOURCE_RANGES, is_dry_run},
 };
 
-/// Whether the packet's sender is in a network that may use the service.
+/// Returns whether a client address is in one of the service's allowed source ranges.
 #[inline(always)]
-pub fn is_admitted(addr: Addr, service: u32) -> bool {
-    let key = Key::new(Client::BITS, Client { service, addr });
-    SOURCES.get(&key).is_some()
+pub fn is_source_allowed(addr: Addr, service: u32) -> bool {
+    let key = Key::new(
+        ServiceClient::FULL_PREFIX_LEN,
+        ServiceClient { service, addr },
+    );
+    SOURCE_RANGES.get(&key).is_some()
 }
 
-/// The backend that the client's last flow went to, if it shall go there again: it must
-/// still take new flows.
+/// Returns the client's backend under session affinity, if the affinity has not expired and the
+/// backend still accepts new flows.
 #[inline(always)]
-pub fn last_backend(
+pub fn lookup_affinity(
     addr: Addr,
     service: u32,
     table: SlotTable,
     now: u32,
 ) -> Option<&'static Backend> {
-    if !table.is_affine() {
+    if !table.has_affinity() {
         return None;
     }
-    // SAFETY: one word.
-    let last = unsafe { AFFINITY.get(&Client { service, addr }) }.copied()?;
-    if last.is_expired(now) {
+    // SAFETY: the value is one word, so it cannot be torn.
+    let affinity = unsafe { AFFINITY.get(&ServiceClient { service, addr }) }.copied()?;
+    if affinity.is_expired(now) {
         return None;
     }
-    flow::backend(last.backend()).filter(|backend| backend.open != 0)
+    flow::lookup_backend(affinity.backend()).filter(|backend| backend.accepts_new_flows != 0)
 }
 
-/// Remembers where a new flow of the client went.
+/// Records the backend of a client's new flow, if the service has session affinity.
 #[inline(always)]
-pub fn remember(addr: Addr, service: u32, table: SlotTable, backend: BackendId, now: u32) {
-    if !table.is_affine() || dry_run() {
+pub fn update_affinity(addr: Addr, service: u32, table: SlotTable, backend: BackendId, now: u32) {
+    if !table.has_affinity() || is_dry_run() {
         return;
     }
     let ticks = AFFINITY_TICKS.get(service).copied().unwrap_or(0);
-    let next = Affinity::new(backend, now.wrapping_add(ticks));
-    // Without room the client's next flow is one like any other.
-    let _ = AFFINITY.insert(&Client { service, addr }, &next, 0);
+    let affinity = Affinity::new(backend, now.wrapping_add(ticks));
+    // If the insert fails, the client's next flow is balanced without affinity.
+    let _ = AFFINITY.insert(&ServiceClient { service, addr }, &affinity, 0);
 }

@@ -1,403 +1,492 @@
-//! A client's packet → the backend that serves it.
+//! Slow path stages that find the backend for a client's packet and create new flows.
 
 use lb_common::{
-    Addr, AddressUse, Backend, BackendId, Mode, NodePortUse, Slot, SlotTable, SnatSource, Tuple,
-    Verdict, path_probe, service::handover_table,
+    Addr, AddressRoles, Backend, BackendId, Mode, NodePortState, Slot, SlotTable, SnatSource,
+    Tuple, Verdict, path_probe, service::dsr_table_index,
 };
 
 use crate::{
     conntrack::{
         entry,
-        flow::{self, Known},
+        flow::{self, FlowLookup},
         reply_filter,
     },
-    forward::fib::{self, Way},
-    maps::{BACKENDS, DEVICES, FORMERS},
+    forward::fib::{self, FibResult},
+    maps::{BACKENDS, DEVICES, PREVIOUS_OWNERS},
     packet::{
         frame::Context,
-        headers::{Fragment, Headers, Payload},
+        headers::{FragmentKind, Headers, PayloadKind},
     },
     service::{
         affinity,
-        slots::{self, Place},
+        slots::{self, IndexedSlot},
     },
     support::{
         counters,
-        plan::{Plan, Step, unserved},
-        scratch::{Arrival, Counted, Recorded, Search, Work},
+        plan::{PacketPlan, Step, no_service_verdict},
+        scratch::{BackendSelection, Classification, Scratch, StatsDirection, TrackedDirections},
         trace,
     },
 };
 
-/// The plan for a client's packet to a service: its flow's, or to begin one.
+/// Looks up the flow of a client's packet to a service. Returns a plan to forward or refuse the
+/// packet, or to select a backend for a new flow.
 #[inline(always)]
-pub fn find(ctx: Context<'_>, headers: &Headers, work: &mut Work) -> Result<Plan, Verdict> {
-    let Arrival {
-        entry, now, handed, ..
-    } = work.arrival;
-    trace::service(entry.service());
-    // At 1 the stack answers; before anything is recorded or advanced.
+pub fn lookup_flow(
+    ctx: Context<'_>,
+    headers: &Headers,
+    scratch: &mut Scratch,
+) -> Result<PacketPlan, Verdict> {
+    let Classification {
+        frontend,
+        now,
+        from_peer,
+        ..
+    } = scratch.classification;
+    trace::record_service(frontend.service());
+    // Leave an expiring packet to the stack, which sends the ICMP error. Check this before any
+    // state changes.
     if headers.ttl <= 1 {
         return Err(Verdict::TtlExpired);
     }
-    let work = work.sealed();
-    let place = slots::fixed(&headers.tuple, slots::table(entry.service()));
-    let goes_on = headers.is_tcp() && !headers.opens();
-    let alone = unrecorded(ctx, headers, place, work)?;
-    // It may have a port of its own all the same, which a record says then.
-    let local = |backend: &&Backend| backend.mode() == Mode::Local;
-    let doubted = alone.filter(local).is_some() && reply_filter::may_be(&headers.tuple);
-    let backend = match alone {
-        Some(backend) if !doubted => go_alone(headers, place, backend, work),
-        _ => match flow::find(headers, now, doubted, work) {
-            Known::Live(backend) if handed == 0 || work.mode == Mode::Local as u32 => {
-                trace::flow(backend.id);
+    let scratch = scratch.with_barrier();
+    let hashed = slots::hashed_slot(&headers.tuple, slots::lookup_slot_table(frontend.service()));
+    let is_mid_connection = headers.is_tcp() && !headers.is_initial_syn();
+    let stateless_backend = find_stateless_backend(ctx, headers, hashed, scratch)?;
+    // The flow may still have a translated source port, in which case it has a flow entry.
+    let is_local = |backend: &&Backend| backend.mode() == Mode::Local;
+    let may_have_nat_entry = stateless_backend.filter(is_local).is_some()
+        && reply_filter::may_have_entry(&headers.tuple);
+    let backend = match stateless_backend {
+        Some(backend) if !may_have_nat_entry => {
+            prepare_stateless_forward(headers, hashed, backend, scratch)
+        }
+        _ => match flow::lookup_client_flow(headers, now, may_have_nat_entry, scratch) {
+            FlowLookup::Live(backend)
+                if from_peer == 0 || scratch.forwarding_mode == Mode::Local as u32 =>
+            {
+                trace::record_flow_hit(backend.id);
                 backend
             }
-            _ if doubted => match alone {
-                Some(backend) => go_alone(headers, place, backend, work),
-                None => return Ok(Step::Begin.next()),
+            _ if may_have_nat_entry => match stateless_backend {
+                Some(backend) => prepare_stateless_forward(headers, hashed, backend, scratch),
+                None => return Ok(Step::SelectSlot.without_verdict()),
             },
-            // A connection that lost its backend cannot go on elsewhere.
-            Known::Orphan if goes_on => return Ok(refusal(headers)),
-            known
-                if goes_on
-                    && began_there(&known, place.slot)
-                    && may_give_back(ctx, headers, work) =>
+            // A TCP connection whose backend is gone cannot continue on another backend.
+            FlowLookup::BackendGone if is_mid_connection => return Ok(plan_refusal(headers)),
+            lookup
+                if is_mid_connection
+                    && started_on_previous_owner(&lookup, hashed.slot)
+                    && try_target_previous_owner(ctx, headers, scratch) =>
             {
-                if place.slot.is_taken_over() && matches!(known, Known::Unknown) {
-                    flow::create_former(headers, now, work);
+                if hashed.slot.is_taken_over() && matches!(lookup, FlowLookup::NotFound) {
+                    flow::prepare_previous_owner_flow(headers, now, scratch);
                 }
-                return Ok(Step::GiveBack.with(Verdict::Returned));
+                return Ok(Step::ForwardToPreviousOwner.with_verdict(Verdict::Returned));
             }
-            _ => return Ok(Step::Begin.next()),
+            _ => return Ok(Step::SelectSlot.without_verdict()),
         },
     };
-    Ok(towards(backend, work.mode, work.sealed()))
+    Ok(plan_forward_to_backend(
+        backend,
+        scratch.forwarding_mode,
+        scratch.with_barrier(),
+    ))
 }
 
-/// Whether a connection that goes on began at the node that had the VIP before. Of a slot that
-/// has changed it may as well have begun here, with the backend from before.
+/// Returns whether an established connection should be attributed to the VIP's previous owner. If
+/// the slot has merely changed, the connection may equally have started on this node with the
+/// slot's previous backend.
 #[inline(always)]
-fn began_there(known: &Known, slot: Slot) -> bool {
-    matches!(known, Known::Former) || slot.knows_all() || slot.is_taken_over()
+fn started_on_previous_owner(lookup: &FlowLookup, slot: Slot) -> bool {
+    matches!(lookup, FlowLookup::PreviousOwner) || slot.tracks_all_flows() || slot.is_taken_over()
 }
 
-/// The plan for a packet that goes back to [`Work::hop`], the node that had the VIP before. Where
-/// that one is gone what it knew is, too: the flow begins here.
+/// Returns the plan to forward a packet to the VIP's previous owner at [`Scratch::route_dst`]. If
+/// that node is unreachable, its flow state is lost too, so the packet starts a new flow here.
 #[inline(always)]
-pub fn give_back(ctx: Context<'_>, headers: &Headers, work: &mut Work) -> Result<Plan, Verdict> {
-    let plan = fib::back(ctx, headers, work);
+pub fn forward_to_previous_owner(
+    ctx: Context<'_>,
+    headers: &Headers,
+    scratch: &mut Scratch,
+) -> Result<PacketPlan, Verdict> {
+    let plan = fib::route_to_previous_owner(ctx, headers, scratch);
     if matches!(&plan, Ok(plan) if plan.verdict == Verdict::Returned) {
         return plan;
     }
-    work.begun.ways = Recorded::Not as u32;
+    scratch.new_flow.directions = TrackedDirections::Untracked as u32;
     match plan {
-        // By a fault of the packet's own, or of this node's.
+        // These outcomes are caused by the packet or by this node, not by the previous owner.
         Err(Verdict::LeftToTc | Verdict::TtlExpired | Verdict::Uncut) | Ok(_) => plan,
-        Err(_) if headers.payload == Payload::Error => {
-            Err(unserved(work.arrival.usage, Verdict::VipError))
-        }
-        Err(_) => Ok(Step::Begin.next()),
+        Err(_) if headers.payload == PayloadKind::IcmpError => Err(no_service_verdict(
+            scratch.classification.dst_roles,
+            Verdict::VipError,
+        )),
+        Err(_) => Ok(Step::SelectSlot.without_verdict()),
     }
 }
 
-/// The plan for a packet that goes to `backend` in `mode`, a [`Mode`] as its number.
+/// Returns the plan to forward a packet to `backend`, and selects the counters for it. `mode` is a
+/// [`Mode`] as a number.
 #[inline(always)]
-fn towards(backend: &Backend, mode: u32, work: &mut Work) -> Plan {
-    let service = work.arrival.entry.service();
-    work.count.set(Counted::Request, service, backend.id);
+fn plan_forward_to_backend(backend: &Backend, mode: u32, scratch: &mut Scratch) -> PacketPlan {
+    let service = scratch.classification.frontend.service();
+    scratch
+        .pending_stats
+        .set_target(StatsDirection::Request, service, backend.id);
     if mode == Mode::Local as u32 {
-        Step::Deliver.with(Verdict::ForwardLocal)
+        Step::RewriteAndPass.with_verdict(Verdict::ForwardLocal)
     } else if mode == Mode::Dsr as u32 {
-        work.hop = backend.via;
-        Step::HandOver.with(Verdict::ForwardDsr)
+        scratch.route_dst = backend.peer_addr;
+        Step::ForwardDsr.with_verdict(Verdict::ForwardDsr)
     } else {
-        work.hop = backend.addr;
-        Step::Send.with(Verdict::ForwardNat)
+        scratch.route_dst = backend.addr;
+        Step::RewriteAndForward.with_verdict(Verdict::ForwardNat)
     }
 }
 
-/// The plan for a packet that nobody serves.
+/// Returns the plan to refuse a packet with a TCP reset or an ICMP port unreachable error.
 #[inline(always)]
-fn refusal(headers: &Headers) -> Plan {
-    Step::Refuse.with(if headers.is_tcp() {
+fn plan_refusal(headers: &Headers) -> PacketPlan {
+    Step::Refuse.with_verdict(if headers.is_tcp() {
         Verdict::RefusedReset
     } else {
         Verdict::RefusedUnreachable
     })
 }
 
-/// The backend of a packet whose flow needs no record and has none: its slot is settled.
+/// Returns the backend if the packet can be forwarded without a flow entry. This requires a slot
+/// whose backend has not changed recently.
 #[inline(always)]
-fn unrecorded(
+fn find_stateless_backend(
     ctx: Context<'_>,
     headers: &Headers,
-    place: Place,
-    work: &mut Work,
+    hashed: IndexedSlot,
+    scratch: &mut Scratch,
 ) -> Result<Option<&'static Backend>, Verdict> {
-    let Arrival { entry, handed, .. } = work.arrival;
-    if !place.slot.is_settled() {
+    let Classification {
+        frontend,
+        from_peer,
+        ..
+    } = scratch.classification;
+    if !hashed.slot.is_stateless() {
         return Ok(None);
     }
-    let Some(backend) = flow::backend(place.slot.current()) else {
+    let Some(backend) = flow::lookup_backend(hashed.slot.current()) else {
         return Ok(None);
     };
     let mode = backend.mode();
-    let alone = match mode {
-        // Where a connection begins, what is left of an earlier one is to be cleared away.
-        Mode::Local => !headers.opens() && flow::is_restored(backend, entry, &headers.tuple),
-        Mode::Dsr => handed == 0 && may_use_dsr(ctx, headers, backend, work)?,
+    let is_stateless = match mode {
+        // A SYN takes the new-flow path, which clears any state left by an earlier connection.
+        Mode::Local => {
+            !headers.is_initial_syn()
+                && flow::uses_stateless_rev_nat(backend, frontend, &headers.tuple)
+        }
+        Mode::Dsr => from_peer == 0 && may_use_dsr(ctx, headers, backend, scratch)?,
         Mode::Nat => false,
     };
-    Ok(alone.then_some(backend))
+    Ok(is_stateless.then_some(backend))
 }
 
-/// Has a packet go as its slot says.
+/// Prepares to forward a packet to its slot's backend without a flow entry. Sets the translated
+/// tuple and the mode.
 #[inline(always)]
-fn go_alone(
+fn prepare_stateless_forward(
     headers: &Headers,
-    place: Place,
+    hashed: IndexedSlot,
     backend: &'static Backend,
-    work: &mut Work,
+    scratch: &mut Scratch,
 ) -> &'static Backend {
     let mode = backend.mode();
-    trace::slot(place.index, backend.id);
-    counters::begun(headers, work.arrival.entry.service(), backend.id);
-    flow::redirect(&mut work.to, &headers.tuple, backend, mode);
-    work.mode = mode as u32;
+    trace::record_slot(hashed.index, backend.id);
+    counters::add_flow_if_syn(
+        headers,
+        scratch.classification.frontend.service(),
+        backend.id,
+    );
+    flow::dnat_tuple(&mut scratch.translated, &headers.tuple, backend, mode);
+    scratch.forwarding_mode = mode as u32;
     backend
 }
 
-/// Whether a packet of a connection that is not known here, or an error about one, may go back
-/// to another node, which had the VIP before: it knows those that began there. Where to is then
-/// in [`Work::hop`].
+/// Returns whether a packet of an unknown connection, or an ICMP error about one, can be forwarded
+/// to the VIP's previous owner, which knows the connections that started there. If so, stores that
+/// node's address in [`Scratch::route_dst`].
 #[inline(always)]
-pub fn may_give_back(ctx: Context<'_>, headers: &Headers, work: &mut Work) -> bool {
-    if ctx.is_handover() || ctx.returns() > 1 {
+pub fn try_target_previous_owner(
+    ctx: Context<'_>,
+    headers: &Headers,
+    scratch: &mut Scratch,
+) -> bool {
+    if ctx.is_dsr_from_peer() || ctx.previous_owner_hops() > 1 {
         return false;
     }
-    // SAFETY: an entry is replaced as a whole, and rarely: half of one is another node, which
-    // refuses.
-    let Some(former) = (unsafe { FORMERS.get(&headers.tuple.dst) }) else {
+    // SAFETY: entries are replaced as a whole, and rarely. A torn read would name another node,
+    // which refuses the packet.
+    let Some(previous_owner) = (unsafe { PREVIOUS_OWNERS.get(&headers.tuple.dst) }) else {
         return false;
     };
-    work.hop = *former;
-    work.to = headers.tuple;
-    work.count.what = Counted::Not as u32;
+    scratch.route_dst = *previous_owner;
+    scratch.translated = headers.tuple;
+    scratch.pending_stats.direction = StatsDirection::Uncounted as u32;
     true
 }
 
-/// The first of three stages in which a flow begins, or one goes on that nobody has recorded: where
-/// to look for a backend, which is to be one on this node if a peer handed the packet over.
+/// Selects the slot table and slot for a flow that is new or has no flow entry, and stores them in
+/// `selection`. This is the first stage of creating a flow.
 ///
-/// It is left in `search`, with the candidate where something says which one.
+/// Session affinity or the slot's previous backend may supply a preferred backend instead. For a
+/// packet that a peer forwarded by DSR, only local backends are considered.
 #[inline(always)]
-pub fn begin(headers: &Headers, arrival: &Arrival, search: &mut Search) -> Result<Plan, Verdict> {
-    // A flow begins with its ports.
-    if headers.fragment == Fragment::Later {
+pub fn select_slot(
+    headers: &Headers,
+    classification: &Classification,
+    selection: &mut BackendSelection,
+) -> Result<PacketPlan, Verdict> {
+    // A non-first fragment has no ports, so it cannot start a flow.
+    if headers.fragment == FragmentKind::Later {
         return Err(Verdict::VipFragment);
     }
-    let Arrival {
-        entry, now, handed, ..
-    } = *arrival;
-    let service = entry.service();
-    let mut table = slots::table(service);
-    let place = slots::fixed(&headers.tuple, table);
-    let mut index = service;
-    // Round robin cannot tell whose connection this was; Maglev computes it anew.
-    let stray = headers.is_tcp() && !headers.opens();
-    if !stray && arrival.node_port == NodePortUse::DRAINING {
+    let Classification {
+        frontend,
+        now,
+        from_peer,
+        ..
+    } = *classification;
+    let service = frontend.service();
+    let mut table = slots::lookup_slot_table(service);
+    let hashed = slots::hashed_slot(&headers.tuple, table);
+    let mut table_index = service;
+    // Round robin cannot recover the backend of an established connection, but Maglev can recompute
+    // it.
+    let is_mid_connection = headers.is_tcp() && !headers.is_initial_syn();
+    if !is_mid_connection && classification.node_port == NodePortState::DRAINING {
         return Err(Verdict::HostPort);
     }
-    let turns = !table.hashes();
-    let here = |backend: &&Backend| handed == 0 || backend.mode() == Mode::Local;
-    let home = slots::home(headers, service, place.slot).filter(here);
-    // Where a connection began goes before where its client has been since.
-    let last = if stray && (turns || home.is_some()) {
+    let is_round_robin = !table.is_hash_based();
+    let is_eligible = |backend: &&Backend| from_peer == 0 || backend.mode() == Mode::Local;
+    let previous_backend =
+        slots::find_previous_backend(headers, service, hashed.slot).filter(is_eligible);
+    // The backend on which a connection started takes precedence over session affinity.
+    let affinity_backend = if is_mid_connection && (is_round_robin || previous_backend.is_some()) {
         None
     } else {
-        // As the one that announced the VIP, this node may have sent it to another.
-        affinity::last_backend(headers.tuple.src, service, table, now).filter(here)
+        // The affinity may name a remote backend, chosen while this node was announcing the VIP.
+        affinity::lookup_affinity(headers.tuple.src, service, table, now).filter(is_eligible)
     };
-    let mut candidate = last.or(home);
-    // What goes on with a former table, where there is none now, outlasts it by its record.
-    let mut records = place.slot.records() || turns || table.is_empty();
-    // Nor may an earlier one's record outlive it that names another backend.
-    records |= place.slot.is_looked_up() && entry::find(&headers.tuple).is_some();
-    if handed != 0 && candidate.is_none() {
-        // The slot's own where both nodes see the same endpoints, else any on this node.
-        candidate = flow::backend(place.slot.current()).filter(here);
-        if candidate.is_none() {
-            index = handover_table(service);
-            table = slots::table(index);
-            records = true;
+    let mut preferred = affinity_backend.or(previous_backend);
+    // If the current table is empty, a flow from the previous table needs an entry to outlive that
+    // table.
+    let mut needs_flow_entry =
+        hashed.slot.creates_flow_entries() || is_round_robin || table.is_empty();
+    // Also overwrite an earlier flow's entry, which may name another backend.
+    needs_flow_entry |=
+        hashed.slot.has_stale_entries() && entry::find_flow_entry(&headers.tuple).is_some();
+    if from_peer != 0 && preferred.is_none() {
+        // Use the slot's backend if it is local, as it is when both nodes see the same endpoints.
+        // Otherwise use any local backend.
+        preferred = flow::lookup_backend(hashed.slot.current()).filter(is_eligible);
+        if preferred.is_none() {
+            table_index = dsr_table_index(service);
+            table = slots::lookup_slot_table(table_index);
+            needs_flow_entry = true;
             if table.is_empty() {
-                // The peer will know before the client tries again.
+                // The peer will have learned of the change before the client retries.
                 return Err(Verdict::NotHere);
             }
         }
     }
-    if candidate.is_none() && (table.is_empty() || stray && turns) {
-        if stray && arrival.usage.contains(AddressUse::HOST) {
+    if preferred.is_none() && (table.is_empty() || is_mid_connection && is_round_robin) {
+        if is_mid_connection && classification.dst_roles.contains(AddressRoles::HOST) {
             // Conntrack may know the connection. If it does not, the stack sends the reset.
             return Err(Verdict::HostPort);
         }
-        if table.is_elsewhere() && !stray {
+        if table.has_only_remote_backends() && !is_mid_connection {
             return Err(Verdict::NotHere);
         }
-        return Ok(refusal(headers));
+        return Ok(plan_refusal(headers));
     }
-    search.slot = match candidate {
-        // No turn is taken.
+    selection.slot_index = match preferred {
+        // A preferred backend does not advance the round-robin counter.
         Some(_) => 0,
-        // A trip takes nobody's turn.
-        None if turns && path_probe::has(headers.tuple.src_port) => {
+        // A path probe does not advance the round-robin counter either.
+        None if is_round_robin && path_probe::is_probe_port(headers.tuple.src_port) => {
             let port = u32::from(headers.tuple.src_port.get());
             now.wrapping_add(port) % table.len().max(1)
         }
-        None if turns => slots::turn(index, table),
-        None => slots::fixed(&headers.tuple, table).index,
+        None if is_round_robin => slots::next_round_robin_slot(table_index, table),
+        None => slots::hashed_slot(&headers.tuple, table).index,
     };
-    search.candidate = candidate.map_or(BackendId::NONE, |backend| backend.id);
-    search.table = index;
-    search.records = records.into();
-    Ok(Step::Take.next())
+    selection.preferred_backend = preferred.map_or(BackendId::NONE, |backend| backend.id);
+    selection.table_index = table_index;
+    selection.needs_flow_entry = needs_flow_entry.into();
+    Ok(Step::NewLocalFlow.without_verdict())
 }
 
-/// The second stage: the flow is given to a backend on this node as it is. Where that one might take
-/// it for another flow, or is elsewhere, it is the candidate for the third.
+/// Resolves the selected backend and creates the flow if the backend is local. This is the second
+/// stage of creating a flow. A remote backend, or a local one that needs a translated source port,
+/// is passed on to the third stage.
 #[inline(always)]
-pub fn take(headers: &Headers, work: &mut Work) -> Result<Plan, Verdict> {
-    let Arrival { entry, now, .. } = work.arrival;
-    let service = entry.service();
-    let table = slots::table(work.search.table);
-    let records = work.search.records != 0;
-    // None: it was taken away after the slot was read.
-    let backend = chosen(table, &work.sealed().search).ok_or(Verdict::TupleClash)?;
-    trace::chosen(backend.id);
+pub fn new_local_flow(headers: &Headers, scratch: &mut Scratch) -> Result<PacketPlan, Verdict> {
+    let Classification { frontend, now, .. } = scratch.classification;
+    let service = frontend.service();
+    let table = slots::lookup_slot_table(scratch.selection.table_index);
+    let needs_flow_entry = scratch.selection.needs_flow_entry != 0;
+    // The backend may have been removed after the slot was read.
+    let backend = resolve_selected_backend(table, &scratch.with_barrier().selection)
+        .ok_or(Verdict::TupleClash)?;
+    trace::record_backend(backend.id);
     if backend.mode() == Mode::Local
-        && flow::create_local(headers, entry, backend, records, now, work)
+        && flow::try_prepare_local_flow(headers, frontend, backend, needs_flow_entry, now, scratch)
     {
-        affinity::remember(headers.tuple.src, service, table, backend.id, now);
-        return Ok(towards(backend, Mode::Local as u32, work));
+        affinity::update_affinity(headers.tuple.src, service, table, backend.id, now);
+        return Ok(plan_forward_to_backend(
+            backend,
+            Mode::Local as u32,
+            scratch,
+        ));
     }
-    work.search.candidate = backend.id;
-    Ok(Step::Reach.next())
+    scratch.selection.preferred_backend = backend.id;
+    Ok(Step::NewNatOrDsrFlow.without_verdict())
 }
 
-/// The candidate, or else the slot's.
+/// Returns the preferred backend if there is one, and otherwise the backend of the selected slot.
 #[inline(always)]
-fn chosen(table: SlotTable, search: &Search) -> Option<&'static Backend> {
-    let candidate = search.candidate;
-    if !candidate.is_none() {
-        // It may be one that is gone, where connections are left to such.
+fn resolve_selected_backend(
+    table: SlotTable,
+    selection: &BackendSelection,
+) -> Option<&'static Backend> {
+    let preferred = selection.preferred_backend;
+    if !preferred.is_none() {
+        // This may be a removed backend, if established connections are allowed to keep using
+        // those.
         return BACKENDS
-            .get(candidate.index())
-            .filter(|backend| backend.is(candidate));
+            .get(preferred.index())
+            .filter(|backend| backend.has_id(preferred));
     }
-    let backend = flow::backend(slots::slot(table, search.slot)?.current())?;
-    trace::slot(search.slot, backend.id);
+    let backend = flow::lookup_backend(slots::read_slot(table, selection.slot_index)?.current())?;
+    trace::record_slot(selection.slot_index, backend.id);
     Some(backend)
 }
 
-/// The third stage: the flow begins with the candidate, which does not see the packet as it is, or
-/// is elsewhere.
+/// Creates a flow to a remote backend by NAT or DSR, or to a local backend with a translated source
+/// port. This is the third stage of creating a flow.
 #[inline(always)]
-pub fn reach(ctx: Context<'_>, headers: &Headers, work: &mut Work) -> Result<Plan, Verdict> {
-    let Arrival {
-        entry, now, handed, ..
-    } = work.arrival;
-    let (service, id) = (entry.service(), work.search.candidate);
-    let records = work.search.records != 0;
+pub fn new_nat_or_dsr_flow(
+    ctx: Context<'_>,
+    headers: &Headers,
+    scratch: &mut Scratch,
+) -> Result<PacketPlan, Verdict> {
+    let Classification {
+        frontend,
+        now,
+        from_peer,
+        ..
+    } = scratch.classification;
+    let (service, backend_id) = (frontend.service(), scratch.selection.preferred_backend);
+    let needs_flow_entry = scratch.selection.needs_flow_entry != 0;
     let Tuple {
         dst,
         dst_port,
         protocol,
         ..
     } = headers.tuple;
-    let itself = Backend::new(id, dst, dst_port, protocol, Mode::Local);
-    let backend = match BACKENDS.get(id.index()) {
-        _ if id == BackendId::DIRECT => &itself,
-        Some(backend) if backend.is(id) => backend,
+    let pod_ip_backend = Backend::new(backend_id, dst, dst_port, protocol, Mode::Local);
+    let backend = match BACKENDS.get(backend_id.index()) {
+        _ if backend_id == BackendId::POD_IP => &pod_ip_backend,
+        Some(backend) if backend.has_id(backend_id) => backend,
         _ => return Err(Verdict::TupleClash),
     };
-    work.ports.count = 0;
+    scratch.port_search.port_count = 0;
     let mode = if backend.mode() == Mode::Local {
-        let source = SnatSource::of_client(headers.tuple.src);
-        flow::create_nat(headers, service, backend, &source, now, work);
+        let source = SnatSource::keeping_client_addr(headers.tuple.src);
+        flow::prepare_nat_flow(headers, service, backend, &source, now, scratch);
         Mode::Local
-    } else if handed != 0 {
+    } else if from_peer != 0 {
         return Err(Verdict::NotHere);
-    } else if backend.mode() == Mode::Dsr && may_use_dsr(ctx, headers, backend, work)? {
-        flow::create_dsr(headers, service, backend, records, now, work);
+    } else if backend.mode() == Mode::Dsr && may_use_dsr(ctx, headers, backend, scratch)? {
+        flow::prepare_dsr_flow(headers, service, backend, needs_flow_entry, now, scratch);
         Mode::Dsr
     } else {
-        let source = snat_source(ctx, headers, backend, work)?;
-        flow::create_nat(headers, service, backend, source, now, work);
+        let source = select_snat_source(ctx, headers, backend, scratch)?;
+        flow::prepare_nat_flow(headers, service, backend, source, now, scratch);
         Mode::Nat
     };
-    Ok(towards(backend, mode as u32, work))
+    Ok(plan_forward_to_backend(backend, mode as u32, scratch))
 }
 
-/// Completes a new flow, once it has a source port if it needs one.
+/// Completes a new flow after source port allocation: stores the allocated port, if any, and
+/// updates session affinity.
 #[inline(always)]
-pub fn settle(headers: &Headers, work: &mut Work) {
-    if work.ports.count != 0 {
-        work.begun.flow.port = work.to.src_port;
+pub fn finish_new_flow(headers: &Headers, scratch: &mut Scratch) {
+    if scratch.port_search.port_count != 0 {
+        scratch.new_flow.flow.snat_port = scratch.translated.src_port;
     }
-    let table = slots::table(work.search.table);
-    let (service, backend) = (work.count.service, work.count.backend);
-    affinity::remember(headers.tuple.src, service, table, backend, work.arrival.now);
+    let table = slots::lookup_slot_table(scratch.selection.table_index);
+    let (service, backend) = (
+        scratch.pending_stats.service_index,
+        scratch.pending_stats.backend,
+    );
+    affinity::update_affinity(
+        headers.tuple.src,
+        service,
+        table,
+        backend,
+        scratch.classification.now,
+    );
 }
 
-/// Returns whether the packet can be handed over to the node of a `dsr` backend. That node does not
-/// know this node's node ports, and would route their packets back.
+/// Returns whether the packet can be forwarded by DSR to the backend's node. Packets for node ports
+/// cannot, because that node does not know this node's node ports and would route them back. Nor
+/// can packets that came from that node.
 #[inline(always)]
 fn may_use_dsr(
     ctx: Context<'_>,
     headers: &Headers,
     backend: &Backend,
-    work: &mut Work,
+    scratch: &mut Scratch,
 ) -> Result<bool, Verdict> {
-    Ok(work.arrival.node_port == NodePortUse::NONE && !comes_by(ctx, headers, backend, work)?)
+    Ok(scratch.classification.node_port == NodePortState::NONE
+        && !is_from_backend_node(ctx, headers, backend, scratch)?)
 }
 
-/// Whether the packet comes from the very node that the backend is on: its reply would not
-/// leave that node, and nobody would put the VIP back into it.
+/// Returns whether the packet came from the node that hosts the backend. With DSR, the reply would
+/// never leave that node, so it would not get reverse NAT.
 #[inline(always)]
-fn comes_by(
+fn is_from_backend_node(
     ctx: Context<'_>,
     headers: &Headers,
     backend: &Backend,
-    work: &mut Work,
+    scratch: &mut Scratch,
 ) -> Result<bool, Verdict> {
-    work.to = headers.tuple;
-    work.hop = backend.via;
-    // Else the link address is an earlier packet's. One that is too big to go is no worse.
-    let known = fib::lookup(ctx, headers, work, 0)? != Way::NotByXdp;
-    if fib::by_router(work) {
-        return Ok(headers.tuple.src.difference(&backend.via) == 0);
+    scratch.translated = headers.tuple;
+    scratch.route_dst = backend.peer_addr;
+    // If the neighbour is unresolved, the MAC address in scratch memory is stale. The length is
+    // given as 0 because the MTU does not matter here.
+    let is_resolved = fib::lookup_route(ctx, headers, scratch, 0)? != FibResult::NeedsTc;
+    if fib::is_via_gateway(scratch) {
+        return Ok(headers.tuple.src.differing_bits(&backend.peer_addr) == 0);
     }
-    Ok(known && ctx.view.load::<[u8; 6]>(6) == Some(work.fib.dmac))
+    Ok(is_resolved && ctx.view.load::<[u8; 6]>(6) == Some(scratch.fib.dmac))
 }
 
-/// The SNAT source of a new flow: an address of the interface it leaves by.
+/// Returns the SNAT address and port range for a new flow, taken from the interface that routes to
+/// the backend.
 #[inline(always)]
-fn snat_source(
+fn select_snat_source(
     ctx: Context<'_>,
     headers: &Headers,
     backend: &Backend,
-    work: &mut Work,
+    scratch: &mut Scratch,
 ) -> Result<&'static SnatSource, Verdict> {
-    work.to = headers.tuple;
-    work.to.src = Addr::UNSPECIFIED;
-    work.to.dst_port = backend.port;
-    work.hop = backend.addr;
-    fib::lookup(ctx, headers, work, 0)?;
-    // SAFETY: the agent replaces the value as a whole and rarely; a flow that reads
-    // half of a change would be refused by the backend's network, not misdirected.
-    let source = unsafe { DEVICES.get(work.fib.ifindex) }
+    scratch.translated = headers.tuple;
+    scratch.translated.src = Addr::UNSPECIFIED;
+    scratch.translated.dst_port = backend.port;
+    scratch.route_dst = backend.addr;
+    fib::lookup_route(ctx, headers, scratch, 0)?;
+    // SAFETY: the agent replaces the value as a whole, and rarely. After a torn read, the backend's
+    // network would reject the flow rather than misdirect it.
+    let source = unsafe { DEVICES.get(scratch.fib.ifindex) }
         .ok_or(Verdict::NoDevice)?
         .snat_source(&backend.addr);
     if source.addr.is_unspecified() {

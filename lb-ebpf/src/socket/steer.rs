@@ -12,16 +12,16 @@ use lb_common::{Addr, Frontend, Port, Protocol};
 const AF_INET: u32 = 2;
 const TCP: u8 = Protocol::Tcp as u8;
 
-/// Listening sockets by the address that they serve; `0.0.0.0` and `::` match a whole family. The
-/// kernel removes an entry when its socket is closed.
+/// The agent's listening sockets, keyed by the address that they serve. `0.0.0.0` and `::` match a
+/// whole family. The kernel removes an entry when its socket is closed.
 #[btf_map]
 static LISTENERS: SockHash<Frontend, 8192> = SockHash::new();
 
 #[sk_lookup]
 fn naru_steer(ctx: SkLookupContext) -> u32 {
     let lookup = ctx.lookup;
-    // SAFETY: fields of this run's context. Volatile reads keep each access one word wide, which
-    // the verifier requires.
+    // SAFETY: the pointer is this program's context. Volatile reads keep each access one word wide,
+    // which the verifier requires.
     let (addr, wildcard, port) = unsafe {
         if (&raw const (*lookup).protocol).read_volatile() != u32::from(TCP) {
             return SK_PASS;
@@ -41,7 +41,7 @@ fn naru_steer(ctx: SkLookupContext) -> u32 {
     };
     let exact = Frontend::new(addr, port, TCP);
     if LISTENERS.redirect_sk_lookup(&ctx, exact, 0).is_err() {
-        // Without a match the kernel's ordinary lookup follows.
+        // If neither key matches, the kernel continues with its normal socket lookup.
         let _ = LISTENERS.redirect_sk_lookup(&ctx, Frontend::new(wildcard, port, TCP), 0);
     }
     SK_PASS

@@ -1,8 +1,8 @@
-//! Clients on the node itself and in its pods: addresses are translated at the socket,
-//! once for a connection. Their packets never meet the uplink's programs.
+//! Socket-level load balancing for clients on the node and in its pods. The destination is
+//! translated once, at `connect`, so their packets need no translation on the uplink.
 //!
-//! A UDP socket that is not connected says an address with every datagram: each goes
-//! where the one before went, and what comes back is said to come from the frontend.
+//! An unconnected UDP socket passes an address with every datagram. Each datagram goes to the same
+//! backend as the previous one, and replies are reported as coming from the frontend.
 
 use aya_ebpf::{
     EbpfContext,
@@ -13,178 +13,184 @@ use aya_ebpf::{
     programs::SockAddrContext,
 };
 use lb_common::{
-    Addr, Backend, BackendId, Family, Frontend, Peer, Port, Protocol, Socket, hash, socket,
+    Addr, Backend, BackendId, Family, Frontend, Port, Protocol, SocketKey, SocketTranslation, hash,
+    socket,
 };
 
 use crate::{
     conntrack::flow,
-    maps::{INTERNAL, NODE, SOCKETS},
+    maps::{NODE, SOCKET_FRONTENDS, SOCKETS},
     service::{affinity, slots},
     support::counters,
 };
 
-/// Backends tried: one may be taken away after the slot was read.
-const BACKEND_TRIES: u32 = 4;
+/// Number of slots tried when selecting a backend. A backend may be removed after its slot was
+/// read.
+const MAX_BACKEND_ATTEMPTS: u32 = 4;
 const ALLOW: i32 = 1;
 const DENY: i32 = 0;
 const ECONNREFUSED: i32 = 111;
 
-/// The address in a socket call, as the socket's family has it. A socket of IPv6 speaks
-/// to IPv4 by mapped addresses, which is how [`Addr`] holds them.
-struct Call {
+/// The address family of a socket call. An IPv6 socket reaches IPv4 through IPv4-mapped addresses,
+/// which is also how [`Addr`] stores them.
+/// A `connect`, `sendmsg`, `recvmsg` or `getpeername` call, as a cgroup hook sees it.
+struct SocketCall {
     ctx: SockAddrContext,
     family: Family,
 }
 
 #[cgroup_sock_addr(connect4)]
 fn naru_connect4(ctx: SockAddrContext) -> i32 {
-    Call::new(ctx, Family::V4).connect()
+    SocketCall::new(ctx, Family::V4).handle_connect()
 }
 
 #[cgroup_sock_addr(connect6)]
 fn naru_connect6(ctx: SockAddrContext) -> i32 {
-    Call::new(ctx, Family::V6).connect()
+    SocketCall::new(ctx, Family::V6).handle_connect()
 }
 
 #[cgroup_sock_addr(sendmsg4)]
 fn naru_sendmsg4(ctx: SockAddrContext) -> i32 {
-    Call::new(ctx, Family::V4).send()
+    SocketCall::new(ctx, Family::V4).handle_sendmsg()
 }
 
 #[cgroup_sock_addr(sendmsg6)]
 fn naru_sendmsg6(ctx: SockAddrContext) -> i32 {
-    Call::new(ctx, Family::V6).send()
+    SocketCall::new(ctx, Family::V6).handle_sendmsg()
 }
 
 #[cgroup_sock_addr(recvmsg4)]
 fn naru_recvmsg4(ctx: SockAddrContext) -> i32 {
-    Call::new(ctx, Family::V4).name_peer()
+    SocketCall::new(ctx, Family::V4).report_frontend_as_peer()
 }
 
 #[cgroup_sock_addr(recvmsg6)]
 fn naru_recvmsg6(ctx: SockAddrContext) -> i32 {
-    Call::new(ctx, Family::V6).name_peer()
+    SocketCall::new(ctx, Family::V6).report_frontend_as_peer()
 }
 
 #[cgroup_sock_addr(getpeername4)]
 fn naru_getpeername4(ctx: SockAddrContext) -> i32 {
-    Call::new(ctx, Family::V4).name_peer()
+    SocketCall::new(ctx, Family::V4).report_frontend_as_peer()
 }
 
 #[cgroup_sock_addr(getpeername6)]
 fn naru_getpeername6(ctx: SockAddrContext) -> i32 {
-    Call::new(ctx, Family::V6).name_peer()
+    SocketCall::new(ctx, Family::V6).report_frontend_as_peer()
 }
 
-impl Call {
+impl SocketCall {
     #[inline(always)]
     const fn new(ctx: SockAddrContext, family: Family) -> Self {
         Self { ctx, family }
     }
 
     #[inline(always)]
-    fn peer(&self) -> (Addr, Port) {
-        let call = self.ctx.sock_addr;
-        // SAFETY: fields of this run's context, each read as one word.
+    fn peer_address(&self) -> (Addr, Port) {
+        let sock_addr = self.ctx.sock_addr;
+        // SAFETY: the pointer is this program's context, and each field is read as one word.
         unsafe {
             let addr = match self.family {
-                Family::V4 => Addr::from_v4_word((*call).user_ip4),
+                Family::V4 => Addr::from_v4_word((*sock_addr).user_ip4),
                 Family::V6 => Addr::from_words([
-                    (*call).user_ip6[0],
-                    (*call).user_ip6[1],
-                    (*call).user_ip6[2],
-                    (*call).user_ip6[3],
+                    (*sock_addr).user_ip6[0],
+                    (*sock_addr).user_ip6[1],
+                    (*sock_addr).user_ip6[2],
+                    (*sock_addr).user_ip6[3],
                 ]),
             };
-            (addr, Port::from_word((*call).user_port as u16))
+            (
+                addr,
+                Port::from_network_order((*sock_addr).user_port as u16),
+            )
         }
     }
 
     #[inline(always)]
-    fn set_peer(&self, addr: &Addr, port: Port) {
-        let call = self.ctx.sock_addr;
-        // SAFETY: as in `peer`; the kernel lets these be written word by word, and
-        // volatile keeps the compiler from joining the words.
+    fn set_peer_address(&self, addr: &Addr, port: Port) {
+        let sock_addr = self.ctx.sock_addr;
+        // SAFETY: the pointer is this program's context. The kernel allows only word-sized writes
+        // here, and volatile stops the compiler from merging them.
         unsafe {
             match self.family {
-                Family::V4 => (&raw mut (*call).user_ip4).write_volatile(addr.v4_word()),
+                Family::V4 => (&raw mut (*sock_addr).user_ip4).write_volatile(addr.v4_word()),
                 Family::V6 => {
                     let words = addr.words();
-                    (&raw mut (*call).user_ip6[0]).write_volatile(words[0]);
-                    (&raw mut (*call).user_ip6[1]).write_volatile(words[1]);
-                    (&raw mut (*call).user_ip6[2]).write_volatile(words[2]);
-                    (&raw mut (*call).user_ip6[3]).write_volatile(words[3]);
+                    (&raw mut (*sock_addr).user_ip6[0]).write_volatile(words[0]);
+                    (&raw mut (*sock_addr).user_ip6[1]).write_volatile(words[1]);
+                    (&raw mut (*sock_addr).user_ip6[2]).write_volatile(words[2]);
+                    (&raw mut (*sock_addr).user_ip6[3]).write_volatile(words[3]);
                 }
             }
-            (&raw mut (*call).user_port).write_volatile(port.word().into());
+            (&raw mut (*sock_addr).user_port).write_volatile(port.network_order().into());
         }
     }
 
     #[inline(always)]
-    fn socket(&self, addr: Addr, port: Port) -> Socket {
-        // SAFETY: a helper on this run's context.
+    fn socket_map_key(&self, addr: Addr, port: Port) -> SocketKey {
+        // SAFETY: the helper gets this program's context.
         let cookie = unsafe { bpf_get_socket_cookie(self.ctx.as_ptr()) };
-        Socket::new(cookie, addr, port)
+        SocketKey::new(cookie, addr, port)
     }
 
     #[inline(always)]
-    fn protocol(&self) -> u8 {
-        // SAFETY: a field of this run's context.
+    fn ip_protocol(&self) -> u8 {
+        // SAFETY: the pointer is this program's context.
         unsafe { (*self.ctx.sock_addr).protocol as u8 }
     }
 
-    /// The socket's network namespace.
+    /// Returns the cookie of the socket's network namespace.
     #[inline(always)]
-    fn namespace(&self) -> u64 {
-        // SAFETY: a helper on this run's context.
+    fn netns_cookie(&self) -> u64 {
+        // SAFETY: the helper gets this program's context.
         unsafe { bpf_get_netns_cookie(self.ctx.as_ptr()) }
     }
 
-    /// The service that the call asks for.
+    /// Returns the index of the service that has this address and port as a frontend.
     #[inline(always)]
-    fn service(&self, addr: &Addr, port: Port) -> Option<u32> {
-        // A pod's loopback is its own.
-        if *addr == Addr::loopback(addr.family()) && self.namespace() != NODE.load() {
+    fn lookup_service(&self, addr: &Addr, port: Port) -> Option<u32> {
+        // In a pod, the loopback address is the pod's own and does not reach node ports.
+        if *addr == Addr::loopback(addr.family()) && self.netns_cookie() != NODE.load() {
             return None;
         }
-        // SAFETY: one word.
-        unsafe { INTERNAL.get(Frontend::new(*addr, port, self.protocol())) }.copied()
+        // SAFETY: the value is one word, so it cannot be torn.
+        unsafe { SOCKET_FRONTENDS.get(Frontend::new(*addr, port, self.ip_protocol())) }.copied()
     }
 
-    /// Picks a backend for a new flow; the client is the network namespace, since the
-    /// socket may have no address yet.
+    /// Selects a backend for a new flow. Session affinity identifies the client by its network
+    /// namespace, because the socket may not have a source address yet.
     #[inline(always)]
-    fn pick(&self, service: u32) -> Option<&'static Backend> {
-        let table = slots::table(service);
+    fn select_backend(&self, service: u32) -> Option<&'static Backend> {
+        let table = slots::lookup_slot_table(service);
         if table.is_empty() {
             return None;
         }
-        let cookie = self.namespace();
-        // SAFETY: a helper without arguments.
+        let cookie = self.netns_cookie();
+        // SAFETY: the helper takes no arguments.
         let random = unsafe { bpf_get_prandom_u32() };
-        // No address on a wire begins like this.
+        // Build a pseudo-address from the cookie, with a prefix that no real source address has.
         let client = Addr::from_words([u32::MAX, u32::MAX, cookie as u32, (cookie >> 32) as u32]);
-        let now = flow::now();
-        let mut candidate = affinity::last_backend(client, service, table, now);
-        let mut index = if candidate.is_some() {
+        let now = flow::current_tick();
+        let mut affinity_backend = affinity::lookup_affinity(client, service, table, now);
+        let mut index = if affinity_backend.is_some() {
             0
-        } else if table.hashes() {
-            hash::reduce(u64::from(random) << 32, table.len())
+        } else if table.is_hash_based() {
+            hash::reduce_to_range(u64::from(random) << 32, table.len())
         } else {
-            slots::turn(service, table)
+            slots::next_round_robin_slot(service, table)
         };
-        for _ in 0..BACKEND_TRIES {
-            let tried = candidate.take().or_else(|| {
-                let backend = flow::backend(slots::slot(table, index)?.current());
+        for _ in 0..MAX_BACKEND_ATTEMPTS {
+            let candidate = affinity_backend.take().or_else(|| {
+                let backend = flow::lookup_backend(slots::read_slot(table, index)?.current());
                 index += 1;
                 if index >= table.len() {
                     index = 0;
                 }
                 backend
             });
-            if let Some(backend) = tried {
-                affinity::remember(client, service, table, backend.id, now);
-                counters::flow(service, backend.id);
+            if let Some(backend) = candidate {
+                affinity::update_affinity(client, service, table, backend.id, now);
+                counters::add_flow(service, backend.id);
                 return Some(backend);
             }
         }
@@ -192,78 +198,85 @@ impl Call {
     }
 
     #[inline(always)]
-    fn refuse(&self) -> i32 {
-        // SAFETY: a helper on a plain number.
+    fn fail_with_econnrefused(&self) -> i32 {
+        // SAFETY: the helper takes only an integer.
         unsafe { bpf_set_retval(-ECONNREFUSED) };
         DENY
     }
 
-    /// Goes to the backend.
+    /// Redirects the socket call from the frontend `addr` and `port` to a backend.
     #[inline(always)]
-    fn redirect(&self, backend: &Backend, addr: Addr, port: Port) -> i32 {
-        self.lead(
+    fn redirect_to_backend(&self, backend: &Backend, addr: Addr, port: Port) -> i32 {
+        self.set_destination(
             (backend.addr, backend.port),
-            &Peer::new(addr, port, backend.id),
+            &SocketTranslation::new(addr, port, backend.id),
         )
     }
 
-    /// Goes to an address, and remembers what the caller called it.
+    /// Rewrites the call's destination, and stores the `original` frontend so that `recvmsg` and
+    /// `getpeername` can report it.
     #[inline(always)]
-    fn lead(&self, (to, port): (Addr, Port), peer: &Peer) -> i32 {
-        // Without room the caller sees that address, and is connected.
-        let _ = SOCKETS.insert(&self.socket(to, port), peer, 0);
-        self.set_peer(&to, port);
+    fn set_destination(&self, (addr, port): (Addr, Port), original: &SocketTranslation) -> i32 {
+        // If the insert fails, the call still succeeds, but the application sees the translated
+        // address.
+        let _ = SOCKETS.insert(&self.socket_map_key(addr, port), original, 0);
+        self.set_peer_address(&addr, port);
         ALLOW
     }
 
     #[inline(always)]
-    fn connect(&self) -> i32 {
-        let (addr, port) = self.peer();
-        let Some(service) = self.service(&addr, port) else {
+    fn handle_connect(&self) -> i32 {
+        let (addr, port) = self.peer_address();
+        let Some(service) = self.lookup_service(&addr, port) else {
             return ALLOW;
         };
-        match self.pick(service) {
-            Some(backend) => self.redirect(backend, addr, port),
-            None if self.protocol() == Protocol::Udp as u8 => {
-                let peer = Peer::new(addr, port, BackendId::NONE);
-                self.lead(socket::nobody(addr.family()), &peer)
+        match self.select_backend(service) {
+            Some(backend) => self.redirect_to_backend(backend, addr, port),
+            None if self.ip_protocol() == Protocol::Udp as u8 => {
+                let peer = SocketTranslation::new(addr, port, BackendId::NONE);
+                self.set_destination(socket::no_backend_destination(addr.family()), &peer)
             }
-            None => self.refuse(),
+            None => self.fail_with_econnrefused(),
         }
     }
 
     #[inline(always)]
-    fn send(&self) -> i32 {
-        let (addr, port) = self.peer();
-        let Some(service) = self.service(&addr, port) else {
+    fn handle_sendmsg(&self) -> i32 {
+        let (addr, port) = self.peer_address();
+        let Some(service) = self.lookup_service(&addr, port) else {
             return ALLOW;
         };
-        let forth = self.socket(addr, port);
-        // SAFETY: the entry is this socket's own.
-        let last = unsafe { SOCKETS.get(&forth) }.map(|peer| peer.backend);
-        let last = last
-            .and_then(flow::backend)
-            .filter(|backend| backend.open != 0);
-        let backend = match last {
+        let frontend_key = self.socket_map_key(addr, port);
+        // SAFETY: only this socket writes the entry.
+        let last_backend = unsafe { SOCKETS.get(&frontend_key) }.map(|peer| peer.backend);
+        let last_backend = last_backend
+            .and_then(flow::lookup_backend)
+            .filter(|backend| backend.accepts_new_flows != 0);
+        let backend = match last_backend {
             Some(backend) => backend,
             None => {
-                let Some(backend) = self.pick(service) else {
-                    return self.refuse();
+                let Some(backend) = self.select_backend(service) else {
+                    return self.fail_with_econnrefused();
                 };
-                let _ = SOCKETS.insert(&forth, &Peer::new(addr, port, backend.id), 0);
+                let _ = SOCKETS.insert(
+                    &frontend_key,
+                    &SocketTranslation::new(addr, port, backend.id),
+                    0,
+                );
                 backend
             }
         };
-        self.redirect(backend, addr, port)
+        self.redirect_to_backend(backend, addr, port)
     }
 
-    /// Names the frontend where the kernel is about to name the backend behind it.
+    /// Replaces a backend's address with the original frontend's in the result of `recvmsg` or
+    /// `getpeername`.
     #[inline(always)]
-    fn name_peer(&self) -> i32 {
-        let (addr, port) = self.peer();
-        // SAFETY: the entry is this socket's own.
-        if let Some(peer) = unsafe { SOCKETS.get(&self.socket(addr, port)) } {
-            self.set_peer(&peer.addr, peer.port);
+    fn report_frontend_as_peer(&self) -> i32 {
+        let (addr, port) = self.peer_address();
+        // SAFETY: only this socket writes the entry.
+        if let Some(peer) = unsafe { SOCKETS.get(&self.socket_map_key(addr, port)) } {
+            self.set_peer_address(&peer.addr, peer.port);
         }
         ALLOW
     }

@@ -1,25 +1,32 @@
-//! Arrays in one map value: what packets of known flows look up one after the other.
+//! Arrays stored inside a single BPF map value, for the chain of dependent lookups on the fast
+//! path.
 //!
-//! The key of an ordinary array is an index that goes by way of the stack, where the next load
-//! waits for it. Here the key is always 0, and the index is added to an address that was there
-//! before.
+//! An ordinary BPF array takes its index through the stack, and the next load has to wait for that
+//! store. Here the map key is always 0, and the index is added to a base address that is already
+//! known.
 
-use crate::{maps::Block, packet::view::opaque};
+use crate::{maps::SingleValueArray, packet::view::hide_from_optimiser};
 
-/// Where the entry at `index` stands, if there is one.
+/// Returns a pointer to the element at `index`, or `None` if the index is out of bounds.
 #[inline(always)]
-pub fn place<T, const N: usize>(block: &Block<T, N>, index: u32) -> Option<*mut T> {
-    let first = block.get_ptr_mut(0)?.cast::<T>();
-    let index = opaque(index.into());
-    // SAFETY: within the value, as the verifier sees for itself.
+pub fn element_ptr<T, const N: usize>(
+    array: &SingleValueArray<T, N>,
+    index: u32,
+) -> Option<*mut T> {
+    let first = array.get_ptr_mut(0)?.cast::<T>();
+    let index = hide_from_optimiser(index.into());
+    // SAFETY: the index is within the map value, which the verifier also checks.
     (index < N as u64).then(|| unsafe { first.add(index as usize) })
 }
 
-/// The entry at `index`, if there is one.
+/// Returns a copy of the element at `index`, or `None` if the index is out of bounds.
 #[inline(always)]
-pub fn entry<T: Copy, const N: usize>(block: &Block<T, N>, index: u32) -> Option<T> {
-    // SAFETY: words of a map value, of which any bits are valid. Where they are several, what they
-    // say tells whether they are of one moment (`Hop`, `NearFrontend`), or they never change once
-    // anything leads there (`NEAR_SOURCES`).
-    place(block, index).map(|entry| unsafe { *entry })
+pub fn read_element<T: Copy, const N: usize>(
+    array: &SingleValueArray<T, N>,
+    index: u32,
+) -> Option<T> {
+    // SAFETY: any bit pattern is a valid element. Elements of several words either let the reader
+    // detect a torn read (next hops, cached frontends) or never change once they are referenced
+    // (SNAT addresses).
+    element_ptr(array, index).map(|entry| unsafe { *entry })
 }

@@ -1,22 +1,24 @@
-//! Counters: plain additions to this CPU's copies.
+//! Packet, byte and flow counters. Most are per-CPU and need no atomic operations.
 
-use lb_common::{BackendId, Claim, ClaimCount, Hook, Stats, Verdict, config::REFUSALS_PER_SECOND};
+use lb_common::{
+    ArpNdpCounters, BackendId, Claim, Hook, Stats, Verdict, config::REFUSALS_PER_SECOND,
+};
 
 use crate::{
-    maps::{BACKEND_STATS, CLAIMS, REFUSALS, SERVICE_STATS, VERDICTS, dry_run},
+    maps::{BACKEND_STATS, CLAIMS, RATE_LIMITS, SERVICE_STATS, VERDICTS, is_dry_run},
     packet::headers::Headers,
     support::{atomic::fetch_add, trace},
 };
 
-/// Counts a packet's way out; the dry run reports it instead.
+/// Counts a packet under its hook and verdict. A dry run writes the verdict to the trace instead.
 #[inline(always)]
-pub fn verdict(hook: Hook, verdict: Verdict, bytes: u64) {
-    if dry_run() {
-        trace::verdict(verdict);
+pub fn add_verdict(hook: Hook, verdict: Verdict, bytes: u64) {
+    if is_dry_run() {
+        trace::record_verdict(verdict);
         return;
     }
-    if let Some(count) = VERDICTS.get_ptr_mut(verdict.counter(hook)) {
-        // SAFETY: this CPU's copy; the programs of one hook do not nest.
+    if let Some(count) = VERDICTS.get_ptr_mut(verdict.counter_index(hook)) {
+        // SAFETY: the value is per-CPU, and the programs of one hook do not nest.
         unsafe {
             (*count).packets += 1;
             (*count).bytes += bytes;
@@ -24,99 +26,101 @@ pub fn verdict(hook: Hook, verdict: Verdict, bytes: u64) {
     }
 }
 
-/// Counts a packet from a client.
+/// Adds a packet from a client to the service and backend counters.
 #[inline(always)]
-pub fn request(service: u32, backend: BackendId, bytes: u64) {
-    add(service, backend, |stats| {
+pub fn add_request_packet(service: u32, backend: BackendId, bytes: u64) {
+    update_stats(service, backend, |stats| {
         stats.packets_in += 1;
         stats.bytes_in += bytes;
     });
 }
 
-/// Counts a packet to a client.
+/// Adds a packet to a client to the service and backend counters.
 #[inline(always)]
-pub fn reply(service: u32, backend: BackendId, bytes: u64) {
-    add(service, backend, |stats| {
+pub fn add_reply_packet(service: u32, backend: BackendId, bytes: u64) {
+    update_stats(service, backend, |stats| {
         stats.packets_out += 1;
         stats.bytes_out += bytes;
     });
 }
 
-/// Counts a new flow.
+/// Adds a new flow to the service and backend counters.
 #[inline(always)]
-pub fn flow(service: u32, backend: BackendId) {
-    add(service, backend, |stats| stats.flows += 1);
+pub fn add_flow(service: u32, backend: BackendId) {
+    update_stats(service, backend, |stats| stats.flows += 1);
 }
 
-/// Counts a new flow that is not recorded: only connections show that they begin.
+/// Counts a new stateless flow if the packet is a TCP SYN. Without a flow entry, the start of any
+/// other flow cannot be recognised.
 #[inline(always)]
-pub fn begun(headers: &Headers, service: u32, backend: BackendId) {
-    if headers.opens() {
-        flow(service, backend);
+pub fn add_flow_if_syn(headers: &Headers, service: u32, backend: BackendId) {
+    if headers.is_initial_syn() {
+        add_flow(service, backend);
     }
 }
 
-/// Counts a question for a claimed address, in its entry of map `CLAIMS`.
+/// Counts an ARP or NDP request for a claimed address in its `CLAIMS` entry.
 #[inline(always)]
-pub fn asked(count: *mut ClaimCount) {
-    if !dry_run() {
-        // SAFETY: a word of a map value.
-        fetch_add(unsafe { &raw mut (*count).requests }, 1);
+pub fn add_arp_ndp_request(counters: *mut ArpNdpCounters) {
+    if !is_dry_run() {
+        // SAFETY: the pointer is to a map value.
+        fetch_add(unsafe { &raw mut (*counters).requests }, 1);
     }
 }
 
-/// Counts the answer to that.
+/// Counts an ARP or NDP response for a claimed address in its `CLAIMS` entry.
 #[inline(always)]
-pub fn answered(claim: &Claim) {
-    if dry_run() {
+pub fn add_arp_ndp_response(claim: &Claim) {
+    if is_dry_run() {
         return;
     }
-    // None: it was released meanwhile.
-    if let Some(count) = CLAIMS.get_ptr_mut(claim) {
-        // SAFETY: a word of a map value.
-        fetch_add(unsafe { &raw mut (*count).responses }, 1);
+    // The entry is missing if the claim was released in the meantime.
+    if let Some(counters) = CLAIMS.get_ptr_mut(claim) {
+        // SAFETY: the pointer is to a map value.
+        fetch_add(unsafe { &raw mut (*counters).responses }, 1);
     }
 }
 
 #[inline(always)]
-fn add(service: u32, backend: BackendId, change: impl Fn(&mut Stats)) {
-    if dry_run() {
+fn update_stats(service: u32, backend: BackendId, update: impl Fn(&mut Stats)) {
+    if is_dry_run() {
         return;
     }
     if let Some(stats) = SERVICE_STATS.get_ptr_mut(service) {
-        // SAFETY: this CPU's copy; the programs of one hook do not nest.
-        change(unsafe { &mut *stats });
+        // SAFETY: the value is per-CPU, and the programs of one hook do not nest.
+        update(unsafe { &mut *stats });
     }
     if let Some(stats) = BACKEND_STATS.get_ptr_mut(backend.index()) {
-        // SAFETY: as above.
-        change(unsafe { &mut *stats });
+        // SAFETY: the value is per-CPU, and the programs of one hook do not nest.
+        update(unsafe { &mut *stats });
     }
 }
 
-/// What is answered in a backend's place, each kind as often as it may be by itself: who floods a
-/// port keeps nobody from learning the path's MTU.
+/// The kinds of error response that the program generates. Each has its own rate limit, so that a
+/// flood of refused packets does not break path MTU discovery.
 #[derive(Clone, Copy)]
-pub enum Answer {
-    /// That nobody is there.
+pub enum ErrorResponse {
+    /// A TCP reset or an ICMP port unreachable error.
     Refusal = 0,
-    /// That the packet is too big.
+    /// An ICMP "fragmentation needed" or ICMPv6 "packet too big" error.
     TooBig = 1,
 }
 
-/// Whether this CPU may send another such answer in the tick `now`; takes one if so.
+/// Counts one error response against this CPU's rate limit for tick `now`. Returns whether the
+/// response may be sent.
 #[inline(always)]
-pub fn may_answer(what: Answer, now: u32) -> bool {
-    if dry_run() {
+pub fn try_consume_rate_limit(kind: ErrorResponse, now: u32) -> bool {
+    if is_dry_run() {
         return true;
     }
-    let Some(refusals) = REFUSALS.get_ptr_mut(what as u32) else {
+    let Some(counter) = RATE_LIMITS.get_ptr_mut(kind as u32) else {
         return false;
     };
-    // SAFETY: this CPU's copy.
-    let refusals = unsafe { &mut *refusals };
-    if (*refusals >> 32) as u32 != now {
-        *refusals = u64::from(now) << 32;
+    // SAFETY: the value is per-CPU.
+    let counter = unsafe { &mut *counter };
+    if (*counter >> 32) as u32 != now {
+        *counter = u64::from(now) << 32;
     }
-    *refusals += 1;
-    *refusals as u32 <= REFUSALS_PER_SECOND
+    *counter += 1;
+    *counter as u32 <= REFUSALS_PER_SECOND
 }

@@ -1,90 +1,93 @@
-//! What shall become of a packet, as the stages tell each other.
+//! The plan that each slow path stage returns to say what happens to the packet next.
 
-use lb_common::{AddressUse, Verdict};
+use lb_common::{AddressRoles, Verdict};
 
-/// What shall become of a packet that concerns a service.
+/// The next processing step for a packet, and the verdict to count if that step is the last.
 #[derive(Clone, Copy)]
-pub struct Plan {
-    /// What is done next.
+pub struct PacketPlan {
+    /// The next step to run for the packet.
     pub step: Step,
-    /// What it is called once it is done.
+    /// The verdict to count once the step has succeeded.
     pub verdict: Verdict,
 }
 
-/// What is done with a packet: first the steps that find out more, then those that end its way.
+/// A processing step of the slow path. The lookup steps come first, followed by the final actions.
 #[repr(u8)]
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Step {
-    /// Find the backend of its flow: a client sent it.
-    Find,
-    /// Leave it as it is, if that will do: it is for a local backend's own address.
-    Bypass,
-    /// Find the flow that it is about, an ICMP error.
-    FindQuoted,
-    /// Give it back to the node that had the VIP before, if that is there.
-    GiveBack,
-    /// Find a backend for a flow that begins, or that nobody has recorded.
-    Begin,
-    /// Give the flow to a backend, see [`crate::service::new_flow::take`].
-    Take,
-    /// Begin it with one that sees it by another source, or that is elsewhere.
-    Reach,
-    /// Rewrite it to [`Work::to`] and let the stack deliver it.
-    ///
-    /// [`Work::to`]: crate::support::scratch::Work::to
-    Deliver,
-    /// Rewrite it likewise and send it on its next hop.
-    Send,
-    /// Send it as it is to another node that runs Naru.
-    HandOver,
-    /// Send it inside another packet to such a node, which is behind routers.
-    Tunnel,
-    /// The same in two halves, for which there is room.
-    Halves,
-    /// Answer it: nobody serves it.
+    /// Look up the flow of a client's packet to find its backend.
+    LookupFlow,
+    /// Handle a packet addressed directly to a local backend's pod IP, leaving it unchanged if
+    /// possible.
+    HandlePodIp,
+    /// Look up the flow of the packet quoted in an ICMP error.
+    LookupQuotedFlow,
+    /// Forward the packet to the VIP's previous owner, if that node is reachable.
+    ForwardToPreviousOwner,
+    /// Select a slot or preferred backend for a flow that is new or has no flow entry.
+    SelectSlot,
+    /// Resolve the selected backend, and create the flow if the backend is local and needs no SNAT.
+    NewLocalFlow,
+    /// Create a flow that needs SNAT or whose backend is on another node.
+    NewNatOrDsrFlow,
+    /// Rewrite the packet to its translated tuple and pass it to the host stack.
+    RewriteAndPass,
+    /// Rewrite the packet to its translated tuple and forward it to the next hop.
+    RewriteAndForward,
+    /// Forward the packet unchanged to another Naru node, for direct server return.
+    ForwardDsr,
+    /// Encapsulate the packet in GUE and send it to a Naru node behind a router.
+    Encapsulate,
+    /// Split an IPv4 packet into two fragments that fit the tunnel, and encapsulate each in GUE.
+    FragmentAndEncapsulate,
+    /// Respond with a TCP reset or ICMP port unreachable, because no backend can serve the packet.
     Refuse,
-    /// Answer it: it asks for the link address of a claimed address.
-    Advertise,
-    /// Answer it: it is a ping.
-    Echo,
-    /// Answer it: it is larger than the MTU.
-    TooBig,
+    /// Respond to a neighbour solicitation for a claimed address.
+    SendNeighbourAdvertisement,
+    /// Respond to a ping with an echo reply.
+    SendEchoReply,
+    /// Respond with an ICMP error, because the packet exceeds the MTU.
+    SendPacketTooBig,
 }
 
 impl Step {
-    /// The one with the highest number.
-    pub const LAST: Self = Self::TooBig;
+    /// The variant with the highest discriminant, for validating a step that was passed as a
+    /// number.
+    pub const LAST: Self = Self::SendPacketTooBig;
 
-    /// Whether the packet leaves this node, towards [`crate::support::scratch::Work::hop`].
+    /// Returns whether this step forwards the packet to another machine, and so needs a FIB lookup
+    /// first.
     #[inline(always)]
-    pub const fn leaves(self) -> bool {
-        matches!(self, Self::Send | Self::HandOver)
+    pub const fn needs_next_hop(self) -> bool {
+        matches!(self, Self::RewriteAndForward | Self::ForwardDsr)
     }
 
-    /// The plan to go on with this step, which finds out more: there is no verdict yet.
+    /// Returns a plan that continues with this step. Its verdict is only a placeholder.
     #[inline(always)]
-    pub const fn next(self) -> Plan {
-        self.with(Verdict::NotOurs)
+    pub const fn without_verdict(self) -> PacketPlan {
+        self.with_verdict(Verdict::NotOurs)
     }
 
-    /// The plan to do this, with what the packet is called then.
+    /// Returns a plan that runs this step and then counts the packet under `verdict`.
     #[inline(always)]
-    pub const fn with(self, verdict: Verdict) -> Plan {
-        Plan {
+    pub const fn with_verdict(self, verdict: Verdict) -> PacketPlan {
+        PacketPlan {
             step: self,
             verdict,
         }
     }
 }
 
-/// What is said of a packet to an address of ours that is for no service.
+/// Returns the verdict for a packet to one of Naru's addresses that matches no service:
+/// `drop_verdict` for a VIP that is not also a host address, and otherwise a verdict that passes it
+/// to the stack.
 #[inline(always)]
-pub fn unserved(usage: AddressUse, dropped: Verdict) -> Verdict {
-    if !usage.contains(AddressUse::VIP) {
+pub fn no_service_verdict(usage: AddressRoles, drop_verdict: Verdict) -> Verdict {
+    if !usage.contains(AddressRoles::VIP) {
         Verdict::NotOurs
-    } else if usage.contains(AddressUse::HOST) {
+    } else if usage.contains(AddressRoles::HOST) {
         Verdict::HostPort
     } else {
-        dropped
+        drop_verdict
     }
 }

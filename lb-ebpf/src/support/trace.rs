@@ -1,79 +1,80 @@
-//! What the dry run reports. Compiled away by the verifier in the real program.
+//! Records the decisions of a dry run for `naru explain`. In the live program, the verifier removes
+//! this code.
 
 use lb_common::{BackendId, Trace, Tuple, Verdict};
 
-use crate::maps::{TRACE, dry_run};
+use crate::maps::{TRACE, is_dry_run};
 
 #[inline(always)]
-fn with(change: impl Fn(&mut Trace)) {
-    if !dry_run() {
+fn update_trace(update: impl Fn(&mut Trace)) {
+    if !is_dry_run() {
         return;
     }
     if let Some(trace) = TRACE.get_ptr_mut(0) {
-        // SAFETY: the agent runs the twin for one packet at a time.
-        change(unsafe { &mut *trace });
+        // SAFETY: the agent runs the dry-run program on one packet at a time.
+        update(unsafe { &mut *trace });
     }
 }
 
-/// The packet as it came.
+/// Resets the dry-run trace and records the packet's original tuple.
 #[inline(always)]
-pub fn begin(tuple: &Tuple) {
-    with(|trace| {
+pub fn start_trace(tuple: &Tuple) {
+    update_trace(|trace| {
         *trace = Trace::default();
-        trace.from = *tuple;
+        trace.original = *tuple;
     });
 }
 
-/// The frontend matched this service.
+/// Records in the dry-run trace the service whose frontend matched the packet.
 #[inline(always)]
-pub fn service(index: u32) {
-    with(|trace| trace.service = index + 1);
+pub fn record_service(index: u32) {
+    update_trace(|trace| trace.service = index + 1);
 }
 
-/// An existing flow named the backend.
+/// Records in the dry-run trace the backend that an existing flow entry named.
 #[inline(always)]
-pub fn flow(backend: BackendId) {
-    with(|trace| {
+pub fn record_flow_hit(backend: BackendId) {
+    update_trace(|trace| {
         trace.backend = backend;
         trace.from_flow = 1;
     });
 }
 
-/// A slot named the backend.
+/// Records in the dry-run trace the selected slot and its backend.
 #[inline(always)]
-pub fn slot(index: u32, backend: BackendId) {
-    with(|trace| {
+pub fn record_slot(index: u32, backend: BackendId) {
+    update_trace(|trace| {
         trace.slot = index + 1;
         trace.backend = backend;
     });
 }
 
-/// The backend that the flow would go to.
+/// Records in the dry-run trace the backend that a new flow would use.
 #[inline(always)]
-pub fn chosen(backend: BackendId) {
-    with(|trace| trace.backend = backend);
+pub fn record_backend(backend: BackendId) {
+    update_trace(|trace| trace.backend = backend);
 }
 
-/// The interface the packet would leave by.
+/// Records in the dry-run trace the interface through which the packet would leave.
 #[inline(always)]
-pub fn egress(ifindex: u32) {
-    with(|trace| trace.egress = ifindex);
+pub fn record_egress_interface(ifindex: u32) {
+    update_trace(|trace| trace.egress_ifindex = ifindex);
 }
 
-/// The packet as it would leave.
+/// Records in the dry-run trace the packet's tuple after translation.
 #[inline(always)]
-pub fn rewritten(to: &Tuple) {
-    with(|trace| trace.to = *to);
+pub fn record_translated_tuple(tuple: &Tuple) {
+    update_trace(|trace| trace.translated = *tuple);
 }
 
-/// The packet that it would travel in.
+/// Records in the dry-run trace the outer tuple of the GUE encapsulation.
 #[inline(always)]
-pub fn wrapped(outer: &Tuple) {
-    with(|trace| trace.outer = *outer);
+pub fn record_outer_tuple(outer: &Tuple) {
+    update_trace(|trace| trace.outer = *outer);
 }
 
-/// What becomes of it.
+/// Records the packet's verdict in the dry-run trace.
 #[inline(always)]
-pub fn verdict(verdict: Verdict) {
-    with(|trace| trace.verdict = verdict as u32);
+pub fn record_verdict(verdict: Verdict) {
+    update_trace(|trace| trace.verdict = verdict as u32);
 }

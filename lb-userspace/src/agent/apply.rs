@@ -1,92 +1,105 @@
-//! What the maps hold, what it was compiled from, and what there was no room for.
+//! The applied state: the contents of the BPF maps, the inputs from which they were compiled, and
+//! the services that did not fit.
 
 use std::{
     collections::BTreeMap,
     time::{Duration, Instant},
 };
 
-use lb_model::{Desired, ServiceName, Surroundings};
+use lb_model::{DesiredState, NodeFacts, ServiceName};
 use lb_node::{
-    compile::{self, CompileError, Fit, image::MapImage},
+    compile::{self, Admission, CompileError, image::MapImage},
     datapath::{Datapath, DatapathError, heap},
 };
 
-/// After so long what had no room is tried again: what was given up has rested by then.
-const AGAIN: Duration = Duration::from_secs(60);
-/// After so long without a compile its memory is given back: the next one would want it again.
-const CALM: Duration = Duration::from_secs(1);
+/// Interval between attempts to fit services that exceeded the maps' capacity. By then, freed IDs
+/// and slots have passed their grace period.
+const CAPACITY_RETRY_INTERVAL: Duration = Duration::from_secs(60);
+/// Time without a compile after which freed heap memory is returned to the OS. Trimming sooner is
+/// wasteful, because the next compile would need the memory again.
+const HEAP_TRIM_DELAY: Duration = Duration::from_secs(1);
 
-/// What is in force.
-pub(super) struct InForce {
-    /// The services, as far as they were applied.
-    pub(super) desired: Desired,
-    pub(super) image: MapImage,
-    /// What `image` was compiled from, where that is in force: a change of the network that concerns
-    /// nobody costs nothing, and one of some endpoints what those take.
-    compiled: Option<Compiled>,
-    /// What makes the next one short.
-    memo: compile::Memo,
-    /// What there was no room for, by service.
-    pub(super) lacking: BTreeMap<ServiceName, String>,
-    /// Since when.
-    pub(super) since: Option<Instant>,
-    /// When something was compiled last, until what that left is given back.
-    compiled_at: Option<Instant>,
+/// The configuration that is currently applied to the BPF maps.
+pub(super) struct AppliedState {
+    /// The effective desired state that was last applied, including any services that did not fit
+    /// into the maps.
+    pub(super) desired: DesiredState,
+    pub(super) map_image: MapImage,
+    /// The inputs of the last applied compile. Used to skip a compile if nothing changed, and to
+    /// compile incrementally if only endpoints did.
+    last_compile: Option<CompileInputs>,
+    /// Cached intermediate results that speed up the next compile.
+    compile_cache: compile::CompileCache,
+    /// An error message for each service that did not fit into the maps, fully or partly.
+    pub(super) capacity_errors: BTreeMap<ServiceName, String>,
+    /// The time at which this agent last applied a configuration to the maps.
+    pub(super) applied_at: Option<Instant>,
+    /// The time of the last compile. Cleared once the heap has been trimmed after that compile.
+    untrimmed_compile_at: Option<Instant>,
 }
 
-struct Compiled {
-    surroundings: Surroundings,
-    /// As much of it as there was room for.
-    fit: Fit,
-    /// When it was looked for last what has room.
-    tried: Instant,
+struct CompileInputs {
+    node_facts: NodeFacts,
+    /// The effective desired state, and the part of it that fitted into the maps.
+    admitted: Admission,
+    /// The time at which the services were last checked against the maps' capacity from scratch.
+    capacity_checked_at: Instant,
 }
 
-impl InForce {
-    /// What an earlier agent has left.
-    pub(super) fn inherited(datapath: &Datapath) -> Self {
+impl AppliedState {
+    /// Creates the state from the contents that the previous agent left in the pinned maps.
+    pub(super) fn from_pinned_maps(datapath: &Datapath) -> Self {
         Self {
-            desired: Desired::default(),
-            image: datapath.live_image(),
-            compiled: None,
-            memo: compile::Memo::default(),
-            lacking: BTreeMap::new(),
-            since: None,
-            compiled_at: None,
+            desired: DesiredState::default(),
+            map_image: datapath.live_image(),
+            last_compile: None,
+            compile_cache: compile::CompileCache::default(),
+            capacity_errors: BTreeMap::new(),
+            applied_at: None,
+            untrimmed_compile_at: None,
         }
     }
 
-    /// Whether that is what is in force.
-    pub(super) fn is(&self, wanted: &Desired, surroundings: &Surroundings) -> bool {
-        let same = |it: &Compiled| it.fit.wanted == *wanted && it.surroundings == *surroundings;
-        self.compiled.as_ref().is_some_and(same)
+    /// Returns whether the maps were compiled from exactly these inputs.
+    pub(super) fn is_up_to_date(
+        &self,
+        effective_desired: &DesiredState,
+        node_facts: &NodeFacts,
+    ) -> bool {
+        let same = |last: &CompileInputs| {
+            last.admitted.requested == *effective_desired && last.node_facts == *node_facts
+        };
+        self.last_compile.as_ref().is_some_and(same)
     }
 
-    /// Whether endpoints are others than in what is in force, and nothing else is.
-    pub(super) fn differs_by_endpoints(
+    /// Returns whether these inputs differ from the last applied ones in endpoints, and in nothing
+    /// else.
+    pub(super) fn differs_only_in_endpoints(
         &self,
-        wanted: &Desired,
-        surroundings: &Surroundings,
+        effective_desired: &DesiredState,
+        node_facts: &NodeFacts,
     ) -> bool {
-        self.compiled.as_ref().is_some_and(|it| {
-            it.surroundings.is_but_for_endpoints(surroundings)
-                && wanted
-                    .endpoint_changes(&it.fit.wanted)
-                    .is_some_and(|it| !it.is_empty())
+        self.last_compile.as_ref().is_some_and(|last| {
+            last.node_facts.eq_ignoring_endpoints(node_facts)
+                && effective_desired
+                    .endpoint_changes(&last.admitted.requested)
+                    .is_some_and(|changes| !changes.is_empty())
         })
     }
 
-    /// Compiles what is wanted and has the maps hold it: all or nothing, or as much as there is room
-    /// for.
-    pub(super) fn put(
+    /// Compiles the effective desired state and writes the result to the maps. With
+    /// `all_or_nothing`, fails if any service exceeds the maps' capacity. Otherwise applies as much
+    /// as fits.
+    pub(super) fn compile_and_apply(
         &mut self,
-        wanted: Desired,
-        surroundings: Surroundings,
-        all: bool,
+        effective_desired: DesiredState,
+        node_facts: NodeFacts,
+        all_or_nothing: bool,
         datapath: &mut Datapath,
     ) -> anyhow::Result<()> {
-        self.compiled_at = Some(Instant::now());
-        let (image, compiled) = self.compile(&wanted, surroundings, all, datapath)?;
+        self.untrimmed_compile_at = Some(Instant::now());
+        let (image, inputs) =
+            self.compile_map_image(&effective_desired, node_facts, all_or_nothing, datapath)?;
         let applied = datapath.apply(&image)?;
         if applied.total() > 0 {
             tracing::info!(
@@ -97,86 +110,105 @@ impl InForce {
                 applied.slots
             );
         }
-        self.image = image;
-        self.desired = wanted;
-        self.compiled = Some(compiled);
-        self.since = Some(Instant::now());
+        self.map_image = image;
+        self.desired = effective_desired;
+        self.last_compile = Some(inputs);
+        self.applied_at = Some(Instant::now());
         Ok(())
     }
 
-    fn compile(
+    fn compile_map_image(
         &mut self,
-        wanted: &Desired,
-        surroundings: Surroundings,
-        all: bool,
+        effective_desired: &DesiredState,
+        node_facts: NodeFacts,
+        all_or_nothing: bool,
         datapath: &mut Datapath,
-    ) -> Result<(MapImage, Compiled), CompileError> {
-        // Where applying fails, what is in use is neither this nor what was before.
-        let before = self.compiled.take();
-        let tried = before.as_ref().map(|it| it.tried);
-        let in_use = datapath.in_use();
-        let before = before
+    ) -> Result<(MapImage, CompileInputs), CompileError> {
+        // Take the previous inputs: if applying fails, the maps match neither them nor the new
+        // ones.
+        let previous = self.last_compile.take();
+        let capacity_checked_at = previous.as_ref().map(|last| last.capacity_checked_at);
+        let in_use = datapath.indices_in_use();
+        let previous = previous
             .as_ref()
-            .map(|it| ((&it.fit, &it.surroundings), &self.image));
-        let now = (wanted, &surroundings);
-        let (image, fit) = if all {
-            let image = match before {
-                Some(((fit, around), image)) => {
-                    let before = ((&fit.desired, around), image);
-                    compile::compile_again(before, now, &in_use, &mut self.memo)?
+            .map(|last| ((&last.admitted, &last.node_facts), &self.map_image));
+        let current = (effective_desired, &node_facts);
+        let (image, admitted) = if all_or_nothing {
+            let image = match previous {
+                Some(((admitted, previous_node_facts), image)) => {
+                    let previous = ((&admitted.admitted, previous_node_facts), image);
+                    compile::compile_incremental(
+                        previous,
+                        current,
+                        &in_use,
+                        &mut self.compile_cache,
+                    )?
                 }
-                None => compile::compile_with(wanted, &surroundings, &in_use, &mut self.memo)?,
+                None => compile::compile_with_cache(
+                    effective_desired,
+                    &node_facts,
+                    &in_use,
+                    &mut self.compile_cache,
+                )?,
             };
-            (image, Fit::whole(wanted))
+            (image, Admission::admit_all(effective_desired))
         } else {
-            compile::compile_fitting(before, now, &in_use, &mut self.memo)?
+            compile::compile_with_admission(previous, current, &in_use, &mut self.compile_cache)?
         };
-        for (name, lack) in &fit.lacking {
-            if self.lacking.get(name) != Some(&lack.what) {
-                tracing::warn!("{}", lack.what);
+        for (name, error) in &admitted.degraded {
+            if self.capacity_errors.get(name) != Some(&error.message) {
+                tracing::warn!("{}", error.message);
             }
         }
-        let lacking = fit.lacking.iter();
-        self.lacking = lacking
-            .map(|(name, lack)| (name.clone(), lack.what.clone()))
+        let errors = admitted.degraded.iter();
+        self.capacity_errors = errors
+            .map(|(name, error)| (name.clone(), error.message.clone()))
             .collect();
-        let tried = tried.filter(|_| fit.carried).unwrap_or_else(Instant::now);
-        let compiled = Compiled {
-            surroundings,
-            fit,
-            tried,
+        let capacity_checked_at = capacity_checked_at
+            .filter(|_| admitted.carried_over)
+            .unwrap_or_else(Instant::now);
+        let inputs = CompileInputs {
+            node_facts,
+            admitted,
+            capacity_checked_at,
         };
-        Ok((image, compiled))
+        Ok((image, inputs))
     }
 
-    /// Without a valid source what an earlier agent left stays, but interfaces may have
-    /// changed since.
+    /// Updates only the interface entries in the maps. Used while the source has never been valid:
+    /// the previous agent's services stay, but interfaces may have changed.
     pub(super) fn refresh_devices(
         &mut self,
-        surroundings: &Surroundings,
+        node_facts: &NodeFacts,
         datapath: &mut Datapath,
     ) -> Result<(), DatapathError> {
-        self.image.devices = compile::devices(surroundings);
-        datapath.apply(&self.image).map(drop)
+        self.map_image.devices = compile::compile_devices(node_facts);
+        datapath.apply(&self.map_image).map(drop)
     }
 
-    /// As much of what is wanted as there was room for, and where it is in force.
-    pub(super) fn fitting(&self) -> Option<(&Desired, &Surroundings)> {
-        let compiled = self.compiled.as_ref()?;
-        Some((&compiled.fit.desired, &compiled.surroundings))
+    /// Returns the part of the applied state that fitted into the maps, and the node facts that it
+    /// was compiled with. `None` if the last apply failed or a full compile is pending.
+    pub(super) fn admitted_inputs(&self) -> Option<(&DesiredState, &NodeFacts)> {
+        let inputs = self.last_compile.as_ref()?;
+        Some((&inputs.admitted.admitted, &inputs.node_facts))
     }
 
-    /// Whether there may be room by now for what had none; all is compiled anew then.
-    pub(super) fn may_have_room(&mut self) -> bool {
-        let lacks = |it: &mut Compiled| !it.fit.lacking.is_empty() && it.tried.elapsed() > AGAIN;
-        self.compiled.take_if(lacks).is_some()
+    /// Discards the cached compile inputs if services that did not fit are due for another attempt,
+    /// which forces a full compile. Returns whether it did so.
+    pub(super) fn invalidate_if_capacity_retry_due(&mut self) -> bool {
+        let is_retry_due = |last: &mut CompileInputs| {
+            !last.admitted.degraded.is_empty()
+                && last.capacity_checked_at.elapsed() > CAPACITY_RETRY_INTERVAL
+        };
+        self.last_compile.take_if(is_retry_due).is_some()
     }
 
-    /// Gives back the memory that the last compile took, unless another may follow.
-    pub(super) fn give_memory_back(&mut self) {
-        let calm = |it: &mut Instant| it.elapsed() >= CALM;
-        if self.compiled_at.take_if(calm).is_some() {
-            heap::give_back();
+    /// Returns the heap memory freed after the last compile to the OS, once no compile has run for
+    /// `HEAP_TRIM_DELAY`.
+    pub(super) fn trim_heap_if_idle(&mut self) {
+        let is_idle = |compiled_at: &mut Instant| compiled_at.elapsed() >= HEAP_TRIM_DELAY;
+        if self.untrimmed_compile_at.take_if(is_idle).is_some() {
+            heap::trim_heap();
         }
     }
 }

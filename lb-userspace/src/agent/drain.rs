@@ -1,4 +1,4 @@
-//! `naru drain`: backends that an operator takes out by hand.
+//! Implements `naru drain`, with which an operator stops sending new flows to a backend.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,62 +8,75 @@ use std::{
     str::FromStr,
 };
 
-use lb_model::{Desired, Endpoint, ServiceName};
+use lb_model::{DesiredState, Endpoint, ServiceName};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 
-/// How a backend is named.
+/// Identifies the backends to drain: by IP address and port, by IP address, or by pod name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Target {
-    /// One port of an address.
-    Socket(SocketAddr),
-    /// All ports of an address.
-    Address(IpAddr),
-    /// A pod by its name, in one namespace or, without one, in any.
+pub(super) enum DrainTarget {
+    /// The backend with this IP address and port.
+    IpAndPort(SocketAddr),
+    /// All backends with this IP address, on any port.
+    Ip(IpAddr),
+    /// The pod with this name, in the given namespace or, if none is given, in any namespace.
     Pod {
         namespace: Option<String>,
         name: String,
     },
 }
 
-/// Why a backend cannot be drained, or taken back; every text says what to do.
+/// An error from draining or undraining a backend. Each message suggests a remedy.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DrainError {
     #[error("there is no backend {0}; `naru backends` lists them")]
-    Unknown(Target),
+    UnknownBackend(DrainTarget),
     #[error("{target} may be any of {}; add its namespace", pods.join(", "))]
-    Ambiguous { target: Target, pods: Vec<String> },
+    AmbiguousPodName {
+        target: DrainTarget,
+        pods: Vec<String>,
+    },
     #[error("{target} is not drained; drained: {}", if drained.is_empty() { "none" } else { drained })]
-    NotDrained { target: Target, drained: String },
+    NotDrained {
+        target: DrainTarget,
+        drained: String,
+    },
 }
 
-impl Target {
-    /// Whether it names this endpoint of `service`.
-    pub(super) fn names(
+impl DrainTarget {
+    /// Returns whether this target matches the given endpoint of `service`.
+    pub(super) fn matches_endpoint(
         &self,
         service: &ServiceName,
         addr: SocketAddr,
         endpoint: &Endpoint,
     ) -> bool {
         match self {
-            Self::Socket(socket) => *socket == addr,
-            Self::Address(ip) => *ip == addr.ip(),
+            Self::IpAndPort(socket) => *socket == addr,
+            Self::Ip(ip) => *ip == addr.ip(),
             Self::Pod { namespace, name } => {
                 endpoint.name.as_ref() == Some(name)
-                    && namespace.as_deref().is_none_or(|it| it == of(service))
+                    && namespace
+                        .as_deref()
+                        .is_none_or(|namespace| namespace == namespace_of(service))
             }
         }
     }
 
-    /// Whether it names any endpoint.
-    pub(super) fn is_known(&self, desired: &Desired) -> bool {
-        endpoints(desired).any(|(service, addr, endpoint)| self.names(service, addr, endpoint))
+    /// Returns whether this target matches an endpoint of any service.
+    pub(super) fn matches_any_endpoint(&self, desired: &DesiredState) -> bool {
+        all_endpoints(desired)
+            .any(|(service, addr, endpoint)| self.matches_endpoint(service, addr, endpoint))
     }
 
-    /// The same with the namespace of the one pod of that name, so that a later one of
-    /// another namespace is left alone.
-    pub(super) fn settle(self, desired: &Desired) -> Result<Self, DrainError> {
-        if !self.is_known(desired) {
-            return Err(DrainError::Unknown(self));
+    /// Checks that the target matches a backend, and adds the namespace to a bare pod name, so that
+    /// a later pod with the same name in another namespace is not drained. Fails if the name is
+    /// ambiguous.
+    pub(super) fn resolve_backend(
+        self,
+        desired_with_network_facts: &DesiredState,
+    ) -> Result<Self, DrainError> {
+        if !self.matches_any_endpoint(desired_with_network_facts) {
+            return Err(DrainError::UnknownBackend(self));
         }
         let Self::Pod {
             namespace: None,
@@ -72,9 +85,9 @@ impl Target {
         else {
             return Ok(self);
         };
-        let namespaces: BTreeSet<&str> = endpoints(desired)
-            .filter(|(service, addr, endpoint)| self.names(service, *addr, endpoint))
-            .map(|(service, ..)| of(service))
+        let namespaces: BTreeSet<&str> = all_endpoints(desired_with_network_facts)
+            .filter(|(service, addr, endpoint)| self.matches_endpoint(service, *addr, endpoint))
+            .map(|(service, ..)| namespace_of(service))
             .collect();
         let pods: Vec<Self> = namespaces
             .into_iter()
@@ -84,57 +97,65 @@ impl Target {
             })
             .collect();
         match <[Self; 1]>::try_from(pods) {
-            Ok([one]) => Ok(one),
-            Err(several) => Err(DrainError::Ambiguous {
+            Ok([only_pod]) => Ok(only_pod),
+            Err(several) => Err(DrainError::AmbiguousPodName {
                 pods: several.iter().map(ToString::to_string).collect(),
                 target: self,
             }),
         }
     }
 
-    /// Those of `drained` that this takes back: itself, or the pods of that name.
-    pub(super) fn taken_back(
+    /// Returns the entries of `drained` that an undo of this target removes: the target itself or,
+    /// for a bare pod name, all pods with that name.
+    pub(super) fn entries_to_undrain(
         &self,
         drained: &BTreeSet<Self>,
     ) -> Result<BTreeSet<Self>, DrainError> {
-        let same = |other: &&Self| match (self, other) {
+        let is_match = |entry: &&Self| match (self, entry) {
             (
                 Self::Pod {
                     namespace: None,
                     name,
                 },
-                Self::Pod { name: other, .. },
-            ) => name == other,
-            (one, other) => one == *other,
+                Self::Pod {
+                    name: entry_name, ..
+                },
+            ) => name == entry_name,
+            (target, entry) => target == *entry,
         };
-        let found: BTreeSet<Self> = drained.iter().filter(same).cloned().collect();
-        if found.is_empty() {
+        let matching: BTreeSet<Self> = drained.iter().filter(is_match).cloned().collect();
+        if matching.is_empty() {
             let drained: Vec<_> = drained.iter().map(ToString::to_string).collect();
             return Err(DrainError::NotDrained {
                 target: self.clone(),
                 drained: drained.join(", "),
             });
         }
-        Ok(found)
+        Ok(matching)
     }
 }
 
-/// Gives every drained endpoint the weight 0.
-pub(super) fn apply(desired: &mut Desired, drained: &BTreeSet<Target>) {
+/// Sets the weight of every drained endpoint to 0.
+pub(super) fn zero_drained_weights(
+    effective_desired: &mut DesiredState,
+    drained: &BTreeSet<DrainTarget>,
+) {
     if drained.is_empty() {
         return;
     }
-    let named = |name: &ServiceName, addr: SocketAddr, endpoint: &Endpoint| {
-        drained.iter().any(|it| it.names(name, addr, endpoint))
+    let is_drained = |name: &ServiceName, addr: SocketAddr, endpoint: &Endpoint| {
+        drained
+            .iter()
+            .any(|target| target.matches_endpoint(name, addr, endpoint))
     };
-    desired.services.change(
+    effective_desired.services.update_where(
         |name, service| {
             let mut endpoints = service.endpoints.iter();
-            endpoints.any(|(&addr, endpoint)| named(name, addr, endpoint))
+            endpoints.any(|(&addr, endpoint)| is_drained(name, addr, endpoint))
         },
         |name, service| {
             for (&addr, endpoint) in &mut service.endpoints {
-                if named(name, addr, endpoint) {
+                if is_drained(name, addr, endpoint) {
                     endpoint.weight = 0;
                 }
             }
@@ -142,47 +163,57 @@ pub(super) fn apply(desired: &mut Desired, drained: &BTreeSet<Target>) {
     );
 }
 
-/// The backends that are named, by address, and the services that have nobody left to
-/// take new flows.
-pub(super) fn effect(desired: &Desired, target: &Target) -> (Vec<SocketAddr>, Vec<String>) {
+/// Returns the addresses of the backends that `target` matches, and the names of their services in
+/// which every endpoint now has weight 0.
+pub(super) fn summarize_drain(
+    applied_desired: &DesiredState,
+    target: &DrainTarget,
+) -> (Vec<SocketAddr>, Vec<String>) {
     let mut services: BTreeMap<&ServiceName, bool> = BTreeMap::new();
-    let mut named = BTreeSet::new();
-    for (name, addr, endpoint) in endpoints(desired) {
-        if target.names(name, addr, endpoint) {
-            named.insert(addr);
-            let all = desired.services[name].endpoints.values();
-            services.insert(name, all.map(|it| it.weight).all(|weight| weight == 0));
+    let mut matched = BTreeSet::new();
+    for (name, addr, endpoint) in all_endpoints(applied_desired) {
+        if target.matches_endpoint(name, addr, endpoint) {
+            matched.insert(addr);
+            let service_endpoints = applied_desired.services[name].endpoints.values();
+            services.insert(
+                name,
+                service_endpoints
+                    .map(|endpoint| endpoint.weight)
+                    .all(|weight| weight == 0),
+            );
         }
     }
     let empty = services.into_iter().filter(|(_, empty)| *empty);
     let empty = empty.map(|(name, _)| name.to_string()).collect();
-    (named.into_iter().collect(), empty)
+    (matched.into_iter().collect(), empty)
 }
 
-fn endpoints(desired: &Desired) -> impl Iterator<Item = (&ServiceName, SocketAddr, &Endpoint)> {
+fn all_endpoints(
+    desired: &DesiredState,
+) -> impl Iterator<Item = (&ServiceName, SocketAddr, &Endpoint)> {
     desired.services.iter().flat_map(|(name, service)| {
         let endpoints = service.endpoints.iter();
         endpoints.map(move |(&addr, endpoint)| (name, addr, endpoint))
     })
 }
 
-/// The namespace of a service, and so of its pods.
-fn of(service: &ServiceName) -> &str {
+/// Returns the namespace of a service, which is also the namespace of its pods.
+fn namespace_of(service: &ServiceName) -> &str {
     service.0.split('/').next().unwrap_or_default()
 }
 
 // === impl Target ===
 
-impl FromStr for Target {
+impl FromStr for DrainTarget {
     type Err = Infallible;
 
     fn from_str(text: &str) -> Result<Self, Infallible> {
         let text = text.trim();
         if let Ok(socket) = text.parse() {
-            return Ok(Self::Socket(socket));
+            return Ok(Self::IpAndPort(socket));
         }
         if let Ok(ip) = text.trim_matches(['[', ']']).parse() {
-            return Ok(Self::Address(ip));
+            return Ok(Self::Ip(ip));
         }
         let (namespace, name) = match text.split_once('/') {
             Some((namespace, name)) => (Some(namespace.to_owned()), name),
@@ -195,11 +226,11 @@ impl FromStr for Target {
     }
 }
 
-impl fmt::Display for Target {
+impl fmt::Display for DrainTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Socket(socket) => socket.fmt(f),
-            Self::Address(ip) => ip.fmt(f),
+            Self::IpAndPort(socket) => socket.fmt(f),
+            Self::Ip(ip) => ip.fmt(f),
             Self::Pod { namespace, name } => match namespace {
                 Some(namespace) => write!(f, "{namespace}/{name}"),
                 None => f.write_str(name),
@@ -208,13 +239,13 @@ impl fmt::Display for Target {
     }
 }
 
-impl Serialize for Target {
+impl Serialize for DrainTarget {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(self)
     }
 }
 
-impl<'de> Deserialize<'de> for Target {
+impl<'de> Deserialize<'de> for DrainTarget {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;
         text.parse().map_err(D::Error::custom)
@@ -223,22 +254,22 @@ impl<'de> Deserialize<'de> for Target {
 
 #[cfg(test)]
 mod tests {
-    use lb_model::Condition;
+    use lb_model::EndpointCondition;
     use proptest::prelude::*;
 
     use super::*;
 
-    fn target(text: &str) -> Target {
-        text.parse().expect("any text")
+    fn parse_target(text: &str) -> DrainTarget {
+        text.parse().expect("every string is a valid target")
     }
 
-    /// `namespace/service pod address`, a line an endpoint.
-    fn desired(lines: &[(&str, &str, &str)]) -> Desired {
-        let mut desired = Desired::default();
-        for (service, pod, addr) in lines {
+    /// Builds a desired state from one `(service name, pod name, address)` tuple per endpoint.
+    fn desired_with_endpoints(rows: &[(&str, &str, &str)]) -> DesiredState {
+        let mut desired = DesiredState::default();
+        for (service, pod, addr) in rows {
             let endpoint = Endpoint {
                 weight: 1,
-                condition: Condition::Ready,
+                condition: EndpointCondition::Ready,
                 node: None,
                 name: Some((*pod).to_owned()),
                 hints: None,
@@ -252,89 +283,89 @@ mod tests {
         desired
     }
 
-    fn taking(desired: &Desired) -> Vec<String> {
-        endpoints(desired)
+    fn endpoints_with_nonzero_weight(desired: &DesiredState) -> Vec<String> {
+        all_endpoints(desired)
             .filter(|(.., endpoint)| endpoint.weight > 0)
             .map(|(service, addr, _)| format!("{service} {addr}"))
             .collect()
     }
 
     #[test]
-    fn a_backend_goes_by_port_by_address_and_by_name() {
-        let all = desired(&[
+    fn backends_can_be_drained_by_ip_and_port_by_ip_or_by_pod_name() {
+        let initial = desired_with_endpoints(&[
             ("default/web:80", "web-0", "10.0.0.1:80"),
             ("default/web:443", "web-0", "10.0.0.1:443"),
             ("test/web:80", "web-0", "10.0.0.2:80"),
         ]);
-        let without = |text: &str| {
-            let mut desired = all.clone();
-            apply(&mut desired, &BTreeSet::from([target(text)]));
-            taking(&desired)
+        let remaining_after_drain = |text: &str| {
+            let mut desired = initial.clone();
+            zero_drained_weights(&mut desired, &BTreeSet::from([parse_target(text)]));
+            endpoints_with_nonzero_weight(&desired)
         };
         let [a, b, c] = [
             "default/web:443 10.0.0.1:443",
             "default/web:80 10.0.0.1:80",
             "test/web:80 10.0.0.2:80",
         ];
-        assert_eq!(without("10.0.0.1:80"), [a, c]);
-        assert_eq!(without("10.0.0.1"), [c]);
-        assert_eq!(without("default/web-0"), [c]);
-        assert_eq!(without("test/web-0"), [a, b]);
-        assert_eq!(without("10.0.0.9"), [a, b, c]);
+        assert_eq!(remaining_after_drain("10.0.0.1:80"), [a, c]);
+        assert_eq!(remaining_after_drain("10.0.0.1"), [c]);
+        assert_eq!(remaining_after_drain("default/web-0"), [c]);
+        assert_eq!(remaining_after_drain("test/web-0"), [a, b]);
+        assert_eq!(remaining_after_drain("10.0.0.9"), [a, b, c]);
     }
 
     #[test]
-    fn what_is_unknown_ambiguous_or_not_drained_is_told() {
-        let all = desired(&[
+    fn unknown_ambiguous_and_not_drained_targets_give_descriptive_errors() {
+        let initial = desired_with_endpoints(&[
             ("default/web:80", "web-0", "10.0.0.1:80"),
             ("test/web:80", "web-0", "10.0.0.2:80"),
             ("test/web:80", "web-1", "10.0.0.3:80"),
         ]);
-        let settle = |text: &str| {
-            let settled = target(text).settle(&all);
-            settled.map_or_else(|error| error.to_string(), |it| it.to_string())
+        let resolve = |text: &str| {
+            let resolved = parse_target(text).resolve_backend(&initial);
+            resolved.map_or_else(|error| error.to_string(), |target| target.to_string())
         };
-        assert_eq!(settle("web-1"), "test/web-1");
-        assert_eq!(settle("10.0.0.3"), "10.0.0.3");
+        assert_eq!(resolve("web-1"), "test/web-1");
+        assert_eq!(resolve("10.0.0.3"), "10.0.0.3");
         assert_eq!(
-            settle("web-0"),
+            resolve("web-0"),
             "web-0 may be any of default/web-0, test/web-0; add its namespace"
         );
         assert_eq!(
-            settle("10.0.0.1:81"),
+            resolve("10.0.0.1:81"),
             "there is no backend 10.0.0.1:81; `naru backends` lists them"
         );
-        let drained = BTreeSet::from([target("test/web-1"), target("10.0.0.1")]);
-        let back = |text: &str| {
-            let back = target(text).taken_back(&drained);
-            back.map_or_else(|error| error.to_string(), |it| format!("{it:?}"))
+        let drained = BTreeSet::from([parse_target("test/web-1"), parse_target("10.0.0.1")]);
+        let undrain = |text: &str| {
+            let entries = parse_target(text).entries_to_undrain(&drained);
+            entries.map_or_else(|error| error.to_string(), |entries| format!("{entries:?}"))
         };
-        assert!(back("web-1").contains("web-1"));
+        assert!(undrain("web-1").contains("web-1"));
         assert_eq!(
-            back("10.0.0.1:80"),
+            undrain("10.0.0.1:80"),
             "10.0.0.1:80 is not drained; drained: 10.0.0.1, test/web-1"
         );
     }
 
     #[test]
-    fn who_is_left_without_anybody_is_told() {
-        let mut all = desired(&[
+    fn draining_the_last_backend_of_a_service_reports_that_service() {
+        let mut desired = desired_with_endpoints(&[
             ("a/web:80", "web-0", "10.0.0.1:80"),
             ("a/api:80", "web-0", "10.0.0.1:80"),
             ("a/api:80", "web-1", "10.0.0.2:80"),
         ]);
-        let target = target("a/web-0");
-        apply(&mut all, &BTreeSet::from([target.clone()]));
-        let (named, empty) = effect(&all, &target);
-        assert_eq!(named, ["10.0.0.1:80".parse().expect("address")]);
+        let target = parse_target("a/web-0");
+        zero_drained_weights(&mut desired, &BTreeSet::from([target.clone()]));
+        let (matched, empty) = summarize_drain(&desired, &target);
+        assert_eq!(matched, ["10.0.0.1:80".parse().expect("address")]);
         assert_eq!(empty, ["a/web:80"]);
     }
 
     proptest! {
         #[test]
-        fn every_target_reads_as_it_prints(text in "[a-z0-9.:/\\[\\]-]{1,24}") {
-            let read = target(&text);
-            prop_assert_eq!(target(&read.to_string()), read);
+        fn drain_targets_round_trip_through_display_and_parse(text in "[a-z0-9.:/\\[\\]-]{1,24}") {
+            let parsed = parse_target(&text);
+            prop_assert_eq!(parse_target(&parsed.to_string()), parsed);
         }
     }
 }

@@ -1,81 +1,91 @@
-//! Who answers its health check.
+//! Tracks the results of active health checks on backends, and persists them across restarts.
 
 use std::{collections::BTreeMap, path::Path, time::Instant};
 
-use lb_model::Desired;
+use lb_model::DesiredState;
 
-use super::persist::{Memory, Remembered};
-use crate::health::{Checker, Ledger, Observation};
+use super::persist::{PersistedHealth, PersistedState};
+use crate::health::{CheckResult, HealthChecker, HealthTracker};
 
-/// The checks, and what they have found.
-pub(super) struct Health {
-    checker: Checker,
-    pub(super) ledger: Ledger,
+/// The running backend health checks, and the health state derived from their results.
+pub(super) struct BackendHealth {
+    checker: HealthChecker,
+    pub(super) tracker: HealthTracker,
 }
 
-impl Health {
-    pub(super) fn new(checker: Checker) -> Self {
+impl BackendHealth {
+    pub(super) fn new(checker: HealthChecker) -> Self {
         Self {
             checker,
-            ledger: Ledger::default(),
+            tracker: HealthTracker::default(),
         }
     }
 
-    /// Checks whom `desired` wants checked, and forgets the others.
-    pub(super) fn follow(&mut self, desired: &Desired, memory: &mut Memory, state_dir: &Path) {
-        let remembered = memory.health.iter();
-        let remembered: BTreeMap<_, _> = remembered
-            .map(|it| ((it.service.clone(), it.endpoint), it.healthy))
+    /// Starts the health checks that the source configures and stops all others. An endpoint starts
+    /// with its saved health state, if it has one.
+    pub(super) fn sync_checks(
+        &mut self,
+        desired_with_network_facts: &DesiredState,
+        persisted: &mut PersistedState,
+        state_dir: &Path,
+    ) {
+        let saved = persisted.endpoint_health.iter();
+        let saved: BTreeMap<_, _> = saved
+            .map(|entry| ((entry.service.clone(), entry.endpoint), entry.healthy))
             .collect();
         let now = Instant::now();
-        self.ledger
-            .follow(desired, |key| remembered.get(key).copied(), now);
-        self.checker.follow(desired);
-        self.remember(memory, state_dir);
+        self.tracker.sync_endpoints(
+            desired_with_network_facts,
+            |key| saved.get(key).copied(),
+            now,
+        );
+        self.checker.sync_tasks(desired_with_network_facts);
+        self.save_health_states(persisted, state_dir);
     }
 
-    /// Counts what the checks have found. Tells whether somebody is healthy who was not, or the other
-    /// way round, and whether there is something to [`Self::remember`].
-    pub(super) fn note(&mut self, found: Vec<Observation>) -> (bool, bool) {
-        let (mut changed, mut known) = (false, false);
-        for observation in found {
-            // Of a check that was given up since.
-            let Some(check) = self.checker.check(&observation) else {
+    /// Records a batch of health check results. Returns two flags: whether any endpoint changed
+    /// between healthy and unhealthy, and whether [`Self::save_health_states`] needs to be called.
+    pub(super) fn record_results(&mut self, observations: Vec<CheckResult>) -> (bool, bool) {
+        let (mut changed, mut needs_save) = (false, false);
+        for observation in observations {
+            // Skip results of a check that has since been removed.
+            let Some(check) = self.checker.current_check_for(&observation) else {
                 continue;
             };
             let key = observation.key;
-            let before = self.ledger.get(&key).is_some_and(|it| it.healthy);
-            known |= self
-                .ledger
-                .note(&key, check, observation.outcome, Instant::now());
-            let Some(vitals) = self.ledger.get(&key) else {
+            let was_healthy = self.tracker.get(&key).is_some_and(|health| health.healthy);
+            needs_save |=
+                self.tracker
+                    .record_result(&key, check, observation.outcome, Instant::now());
+            let Some(health) = self.tracker.get(&key) else {
                 continue;
             };
-            if vitals.healthy != before {
+            if health.healthy != was_healthy {
                 changed = true;
                 let (service, endpoint) = &key;
-                match &vitals.error {
+                match &health.last_error {
                     None => tracing::info!("{service}: {endpoint} is healthy again"),
                     Some(error) => tracing::warn!("{service}: {endpoint} is unhealthy: {error}"),
                 }
             }
         }
-        (changed, known)
+        (changed, needs_save)
     }
 
-    /// Writes down who is healthy, for the next agent. Without it that one finds out.
-    pub(super) fn remember(&self, memory: &mut Memory, state_dir: &Path) {
-        let health = self.ledger.proven();
+    /// Saves the confirmed health states to the state file if they changed. A failure is only
+    /// logged, because the next agent can check the endpoints again.
+    pub(super) fn save_health_states(&self, persisted: &mut PersistedState, state_dir: &Path) {
+        let health = self.tracker.checked_endpoints();
         let health: Vec<_> = health
-            .map(|((service, endpoint), healthy)| Remembered {
+            .map(|((service, endpoint), healthy)| PersistedHealth {
                 service: service.clone(),
                 endpoint: *endpoint,
                 healthy,
             })
             .collect();
-        if health != memory.health {
-            memory.health = health;
-            if let Err(error) = memory.save(state_dir) {
+        if health != persisted.endpoint_health {
+            persisted.endpoint_health = health;
+            if let Err(error) = persisted.save(state_dir) {
                 tracing::warn!("health states cannot be saved for the next agent: {error}");
             }
         }

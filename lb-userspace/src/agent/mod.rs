@@ -1,7 +1,9 @@
-//! The agent: keeps the kernel at what the source wants, claims its VIPs, answers the CLI.
+//! The node agent. It reconciles the BPF maps with the source (files, flags or the Kubernetes API),
+//! announces virtual IPs (VIPs) and serves CLI requests.
 //!
-//! One task owns all state and does one thing after the other: [`run`] has the loop. Beside it a thread
-//! of gossip renews the lease of claims, and a sweeper takes flows that are over out of their table.
+//! A single task owns all state and handles one event at a time, in the loop of [`run`]. In the
+//! background, the gossip thread renews the deadline until which the BPF program answers ARP and
+//! NDP, and a sweeper removes expired entries from the flow table.
 
 mod address;
 mod apply;
@@ -25,10 +27,10 @@ use anyhow::Context;
 use ipnet::IpNet;
 use lb_node::{
     announce::Announcer,
-    datapath::{self, AttachMode, Datapath, Sweeper, Swept, Unrecorded},
-    net::{Network, SnatChoice},
+    datapath::{self, AttachMode, Datapath, DrainedSlots, SweepResult, Sweeper},
+    net::{NetlinkClient, SnatConfig},
 };
-use lb_source::{News, Outcome, Source};
+use lb_source::{LoadResult, Source, SourceUpdate};
 use sd_notify::NotifyState;
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -36,264 +38,294 @@ use tokio::{
     time::{Instant, MissedTickBehavior, interval, sleep, sleep_until},
 };
 
-pub use self::{host::interfaces::Interfaces, peer::members::Gossip, persist::DEFAULT_STATE_DIR};
-use self::{persist::Memory, state::State};
+pub use self::{
+    host::interfaces::InterfaceSelector, peer::members::GossipOptions, persist::DEFAULT_STATE_DIR,
+};
+use self::{persist::PersistedState, state::AgentState};
 use crate::{
-    control::server::{MAX_CLIENTS, RunDir},
-    health::Checker,
+    control::server::{MAX_CLIENTS, RunDirLock},
+    health::HealthChecker,
     membership::Membership,
     observe::{
-        metrics::{self, AgentPage},
+        metrics::{self, AgentMetrics},
         status_page::StatusPage,
     },
 };
 
-/// How often flows that are over are removed from the table.
-const SWEEP: Duration = Duration::from_secs(30);
-/// How often what failed is tried again.
-const TICK: Duration = Duration::from_secs(1);
-/// Changes of the network are taken together for so long: a router's table may churn
-/// without end, and a source's change must not wait behind it.
-const CALM: Duration = Duration::from_millis(200);
+/// Interval between sweeps that remove expired entries from the flow table.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
+/// Interval of the agent's periodic work, which includes retrying failed steps.
+const TICK_INTERVAL: Duration = Duration::from_secs(1);
+/// Period over which netlink change events are batched into one reconcile. A router's table may
+/// churn endlessly, and that must not delay configuration changes.
+const NETWORK_CHANGE_BATCH_DELAY: Duration = Duration::from_millis(200);
 
-/// What the agent is told.
+/// The agent's configuration, built from its command line.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Where services come from.
+    /// The source of service definitions: manifests, a configuration file, flags or a Kubernetes
+    /// cluster.
     pub source: Source,
-    /// The interfaces that traffic for the VIPs comes in by and goes out by; none: the agent
+    /// The interfaces that carry VIP traffic, as given by `--interface`. If empty, the agent
     /// discovers them.
-    pub interfaces: Vec<Interfaces>,
-    /// How to attach to them.
-    pub attach: AttachMode,
-    /// The cgroup whose processes are served at their sockets, if any are.
+    pub interfaces: Vec<InterfaceSelector>,
+    /// The XDP attach mode to use on the interfaces.
+    pub attach_mode: AttachMode,
+    /// The cgroup whose processes get socket-level load balancing. `None` disables that feature.
     pub cgroup: Option<PathBuf>,
-    /// The detection of kube-proxy. `None` if the source is not a cluster.
-    pub kube_proxy: Option<crate::kube_proxy::Handle>,
+    /// Handle to the task that detects whether kube-proxy runs on this node. `None` if the source
+    /// is not a Kubernetes cluster.
+    pub kube_proxy: Option<crate::kube_proxy::ServiceProxyHandle>,
     /// This node's name, compared with the endpoints' `nodeName`.
-    pub node: String,
-    /// What outlives a reboot is here.
+    pub node_name: String,
+    /// Directory for state that must survive a reboot.
     pub state_dir: PathBuf,
-    /// The control socket and the lock are here.
+    /// Directory that holds the control socket and the agent's lock file.
     pub run_dir: PathBuf,
-    /// The networks whose addresses of the host serve node ports; none: all global ones.
-    pub node_port_addresses: Vec<IpNet>,
-    /// Whether to claim the VIPs on the LAN: to answer ARP and NDP for them.
-    pub announce: bool,
-    /// Whether the LAN is asked who has an address before that is claimed.
-    pub detect_conflicts: bool,
-    /// How it finds the nodes that it shares virtual IPs with; none: it is alone.
-    pub gossip: Option<Gossip>,
-    /// Addresses stay where they are while that node can serve them, and a node that comes
-    /// back takes none for so long unless nobody else can; none: the elected node takes its
-    /// addresses back at once.
+    /// Node ports are served on the host's addresses within these networks. If empty, they are
+    /// served on all global addresses.
+    pub node_port_networks: Vec<IpNet>,
+    /// Whether this node announces VIPs, which on the LAN means answering ARP and NDP for them.
+    pub announce_vips: bool,
+    /// Whether to probe the LAN for another host that uses a VIP before claiming that VIP.
+    pub detect_address_conflicts: bool,
+    /// Settings for gossip with the nodes that share VIPs with this node. `None` if the node runs
+    /// standalone.
+    pub gossip: Option<GossipOptions>,
+    /// Disables preemption: a VIP stays on its current node while that node can serve it, and a
+    /// returning node takes no VIP for this long unless no other node can. With `None`, the elected
+    /// node takes its VIPs back immediately.
     pub hold_down: Option<Duration>,
-    /// Whether nodes with the label `exclude-from-external-load-balancers` announce all the same.
-    pub ignore_excluded: bool,
-    /// Where metrics are served; none: nowhere.
-    pub metrics: Option<SocketAddr>,
-    /// Where kube-proxy's health port is served; none: nowhere.
-    pub healthz: Option<SocketAddr>,
-    /// A program that is told what happens to addresses and services; none: nobody is.
-    pub notify: Option<PathBuf>,
-    /// What flows to backends elsewhere come from.
-    pub snat: SnatChoice,
-    /// The kernel side.
+    /// Whether nodes labelled `exclude-from-external-load-balancers` announce VIPs despite the
+    /// label.
+    pub ignore_exclude_label: bool,
+    /// Listen address of the Prometheus metrics endpoint. `None` disables it.
+    pub metrics_address: Option<SocketAddr>,
+    /// Listen address of the kube-proxy-compatible `/healthz` and `/livez` endpoints, as given by
+    /// `--healthz`.
+    pub healthz_address: Option<SocketAddr>,
+    /// A program to run when this node gains or loses a VIP, or a service goes up or down
+    /// (`--notify`).
+    pub notify_program: Option<PathBuf>,
+    /// The source addresses and ports for SNAT of flows to backends on other nodes.
+    pub snat: SnatConfig,
+    /// Options for loading and pinning the BPF programs and maps.
     pub datapath: datapath::Options,
 }
 
-/// Runs until SIGTERM or SIGINT. SIGHUP makes it read the source again. The kernel side, `object` as
-/// compiled, stays in force afterwards.
+/// Runs the agent until SIGTERM or SIGINT. SIGHUP reloads the source. `object` is the compiled BPF
+/// object, whose programs stay attached and keep forwarding after this function returns.
 ///
 /// # Errors
-/// Where it cannot start: privileges, kernel, interfaces, or an invalid source while
-/// nothing is in force yet. Once it runs, errors are logged and shown in `naru status`.
+///
+/// Fails if the agent cannot start: missing privileges, an unsupported kernel, unusable interfaces,
+/// or an invalid source when no previous agent has left a configuration in the maps. Most later
+/// errors are only logged and shown in `naru status`.
 pub async fn run(options: Options, object: &[u8]) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate()).context("SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("SIGINT")?;
     let mut hangup = signal(SignalKind::hangup()).context("SIGHUP")?;
     datapath::preflight(&options.datapath.pin_dir)?;
-    let network = Network::open()?;
-    let run_dir = RunDir::lock(&options.run_dir)?;
+    let network = NetlinkClient::open()?;
+    let run_dir = RunDirLock::lock(&options.run_dir)?;
     let reload = Arc::new(Notify::new());
     let source = options.source.clone();
     let mut source = source.watch_and_reload(Arc::clone(&reload));
-    // A cluster may take long to answer.
-    let first = tokio::select! {
-        first = source.recv() => first.context("the source ended")?.what,
+    // The first response of a Kubernetes API server may take long, so signals are handled while
+    // waiting.
+    let first_outcome = tokio::select! {
+        first_outcome = source.recv() => first_outcome.context("the source ended")?.value,
         _ = terminate.recv() => return Ok(()),
         _ = interrupt.recv() => return Ok(()),
     };
-    let ready = preflight::check(&options, &network, &first).await?;
-    let pins = options.datapath.pin_dir.clone();
-    let is_new = !datapath::is_attached(&pins);
+    let prepared = preflight::run_preflight_checks(&options, &network, &first_outcome).await?;
+    let pin_dir = options.datapath.pin_dir.clone();
+    let is_first_attach = !datapath::is_attached(&pin_dir);
     let mut datapath = Datapath::open(object, options.datapath.clone())?;
     forward_packet_log(&mut datapath)?;
-    let mut events = network.events()?;
+    let mut network_events = network.subscribe()?;
     let announcer = Announcer::start(network.clone())?;
-    let (memory, damaged) = Memory::load(&options.state_dir);
-    if let Some(damaged) = damaged {
+    let (persisted, load_error) = PersistedState::load(&options.state_dir);
+    if let Some(load_error) = load_error {
         tracing::warn!(
-            "{damaged}; the agent uses the readable part of that file, and keeps the file as \
+            "{load_error}; the agent uses the readable part of that file, and keeps the file as \
              state.json.damaged"
         );
     }
-    let (checker, mut observations) = Checker::new();
-    let lease = datapath.lease()?;
-    if let Some(admissions) = datapath.admissions()? {
-        tokio::spawn(admissions.serve());
+    let (checker, mut observations) = HealthChecker::new();
+    let arp_deadline = datapath.open_arp_deadline()?;
+    if let Some(offload_requests) = datapath.take_offload_approver()? {
+        tokio::spawn(offload_requests.serve());
     }
-    let mut state = State::new(
-        options, datapath, lease, network, announcer, memory, checker,
+    let mut state = AgentState::new(
+        options,
+        datapath,
+        arp_deadline,
+        network,
+        announcer,
+        persisted,
+        checker,
     );
 
-    if let Err(error) = state.start(first).await {
-        if is_new {
-            // Without an agent, nothing may stay attached to some of the interfaces.
+    if let Err(error) = state.start_datapath(first_outcome).await {
+        if is_first_attach {
+            // Do not leave programs attached to only some interfaces with no agent running.
             drop(state);
-            if let Err(error) = datapath::detach(&pins) {
+            if let Err(error) = datapath::detach(&pin_dir) {
                 tracing::error!("{error}; run `naru detach`");
             }
         }
         return Err(error);
     }
-    let (caller, mut calls) = mpsc::channel(MAX_CLIENTS);
-    run_dir.serve(caller.clone())?;
-    if let Some(listener) = ready.metrics {
-        let pools = !matches!(state.options.source, Source::Cluster(_));
-        let durations = state.wanted.durations.clone();
-        let status = StatusPage::new(caller.clone());
-        let page = move || AgentPage::ask(caller.clone(), pools, durations.clone());
-        metrics::serve(listener, Some(status), page);
+    let (request_tx, mut request_rx) = mpsc::channel(MAX_CLIENTS);
+    run_dir.serve(request_tx.clone())?;
+    if let Some(listener) = prepared.metrics_listener {
+        let reports_pools = !matches!(state.options.source, Source::Cluster(_));
+        let reconcile_durations = state.source_state.reconcile_durations.clone();
+        let status_page = StatusPage::new(request_tx.clone());
+        let metrics_page = move || {
+            AgentMetrics::collect(
+                request_tx.clone(),
+                reports_pools,
+                reconcile_durations.clone(),
+            )
+        };
+        metrics::spawn_server(listener, Some(status_page), metrics_page);
     }
-    if let Some(listener) = ready.healthz {
-        state.healthz.serve(listener);
+    if let Some(listener) = prepared.healthz_listener {
+        state.healthz_server.serve(listener);
     }
-    let (found, mut unrecorded) = mpsc::channel(1);
-    tokio::spawn(sweep(state.datapath.sweeper()?, found));
-    // Last: others count on whoever has joined.
-    state.join(ready.gossip)?;
-    notify(NotifyState::Ready);
+    let (flowless_slots_tx, mut flowless_slots_rx) = mpsc::channel(1);
+    tokio::spawn(run_flow_sweeper(
+        state.datapath.create_sweeper()?,
+        flowless_slots_tx,
+    ));
+    // Join gossip last: other nodes rely on a member as soon as it has joined.
+    state.join_gossip(prepared.gossip_options)?;
+    notify_systemd(NotifyState::Ready);
     let mut reloading = false;
-    let mut tick = interval(TICK);
+    let mut tick = interval(TICK_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut network_changed_at = None;
     loop {
         tokio::select! {
-            news = latest(&mut source) => match news {
-                Some(news) => {
-                    state.source_changed(news).await;
+            update = recv_latest_update(&mut source) => match update {
+                Some(update) => {
+                    state.on_source_update(update).await;
                     if std::mem::take(&mut reloading) {
-                        notify(NotifyState::Ready);
+                        notify_systemd(NotifyState::Ready);
                     }
                 }
                 None => anyhow::bail!("the watch of the source ended unexpectedly"),
             },
-            changes = events.next() => {
-                let changes = changes.context("following the network's changes")?;
-                state.datapath.forget_hops();
-                if changes.in_snapshot() {
-                    state.survey.forget();
+            changes = network_events.next() => {
+                let changes = changes.context("watching for network changes")?;
+                state.datapath.invalidate_next_hops();
+                if changes.affects_snapshot() {
+                    state.netlink_cache.invalidate();
                     network_changed_at.get_or_insert_with(Instant::now);
                 }
             }
-            () = others_changed(&mut state.cluster.membership) => state.view_changed().await,
-            answer = state.acd.answered() => state.answered(answer).await,
-            outcome = state.leases.answered() => state.leased(outcome).await,
-            outcomes = state.trips.made() => state.travelled(outcomes),
-            () = calm(network_changed_at), if network_changed_at.is_some() => {
+            () = wait_for_membership_change(&mut state.gossip.membership) => state.on_membership_change().await,
+            event = state.conflict_detector.next_event() => state.on_conflict_event(event).await,
+            outcome = state.dhcp_leases.next_exchange_result() => state.on_dhcp_result(outcome).await,
+            outcomes = state.path_prober.wait_for_round_results() => state.on_path_probe_results(outcomes),
+            () = wait_for_network_change_batch(network_changed_at), if network_changed_at.is_some() => {
                 network_changed_at = None;
                 state.reconcile().await;
             }
-            Some((request, reply)) = calls.recv() => {
-                // Who asked may have gone away; that is no concern of the agent.
-                let _ = reply.send(state.answer(request).await);
+            Some((request, reply)) = request_rx.recv() => {
+                // The client may have disconnected, which is not an error.
+                let _ = reply.send(state.handle_control_request(request).await);
             }
-            Some(first) = observations.recv() => {
-                let mut found = vec![first];
-                while let Ok(more) = observations.try_recv() {
-                    found.push(more);
+            Some(first_observation) = observations.recv() => {
+                let mut batch = vec![first_observation];
+                while let Ok(observation) = observations.try_recv() {
+                    batch.push(observation);
                 }
-                state.observed(found).await;
+                state.on_health_check_results(batch).await;
             }
-            Some(found) = unrecorded.recv() => {
-                let settled = state.datapath.unrecorded(&found);
-                tracing::debug!("{settled} slots are settled");
+            Some(flowless_slots) = flowless_slots_rx.recv() => {
+                let cleared = state.datapath.mark_slots_stateless(&flowless_slots);
+                tracing::debug!("{cleared} slots no longer need flow table lookups");
             }
             _ = tick.tick() => {
-                anyhow::ensure!(!state.cluster.has_lost_gossip(), "gossip has ended; restart the \
+                anyhow::ensure!(!state.gossip.has_gossip_thread_died(), "gossip has ended; restart the \
                                                                    agent");
-                state.tick().await;
+                state.on_tick().await;
             }
-            // Not for a cluster: it is followed all the time.
+            // A Kubernetes source is watched continuously and needs no reload.
             _ = hangup.recv(), if !matches!(state.options.source, Source::Cluster(_)) => {
                 tracing::info!("SIGHUP: reading the source again");
-                notify(NotifyState::Reloading);
+                notify_systemd(NotifyState::Reloading);
                 reloading = true;
-                state.wanted.tell_anew();
+                state.source_state.clear_diagnostics();
                 reload.notify_one();
             }
             _ = terminate.recv() => break,
             _ = interrupt.recv() => break,
         }
     }
-    notify(NotifyState::Stopping);
-    state.leave().await;
-    state.resign();
-    if let Some(hook) = state.hook.take() {
-        hook.end().await;
+    notify_systemd(NotifyState::Stopping);
+    state.fail_over_and_leave().await;
+    state.set_arp_deadline_at_exit();
+    if let Some(hook) = state.notify_hook.take() {
+        hook.shut_down().await;
     }
     tracing::info!("stopping; the kernel goes on balancing until `naru detach`");
     Ok(())
 }
 
-/// Tells the service manager, if there is one: systemd with `Type=notify`.
-fn notify(state: NotifyState<'_>) {
+/// Sends a state notification to systemd, if the agent runs as a unit with `Type=notify`.
+fn notify_systemd(state: NotifyState<'_>) {
     if let Err(error) = sd_notify::notify(&[state]) {
         tracing::warn!("the service manager cannot be notified: {error}");
     }
 }
 
-/// Until somebody of the other nodes came, went or says something else.
-async fn others_changed(membership: &mut Option<Membership>) {
+/// Waits until a gossip member joins, leaves or publishes new state. Never completes without
+/// gossip.
+async fn wait_for_membership_change(membership: &mut Option<Membership>) {
     match membership {
         Some(membership) => membership.changed().await,
         None => std::future::pending().await,
     }
 }
 
-/// Until changes of the network that began at `since` have been gathered.
-async fn calm(since: Option<Instant>) {
-    if let Some(since) = since {
-        sleep_until(since + CALM).await;
+/// Waits for the end of the batching period that started with the network change at
+/// `first_change_at`.
+async fn wait_for_network_change_batch(first_change_at: Option<Instant>) {
+    if let Some(first_change_at) = first_change_at {
+        sleep_until(first_change_at + NETWORK_CHANGE_BATCH_DELAY).await;
     }
 }
 
-/// Removes flows that are over, for as long as the agent runs, and tells it which slots no
-/// flow is recorded of.
-async fn sweep(mut sweeper: Sweeper, found: mpsc::Sender<Unrecorded>) {
+/// Periodically removes expired flow entries, and reports to the main loop which backend table
+/// slots have no flow entries left. Runs until the agent exits.
+async fn run_flow_sweeper(mut sweeper: Sweeper, flowless_slots_tx: mpsc::Sender<DrainedSlots>) {
     loop {
-        sleep(SWEEP).await;
+        sleep(SWEEP_INTERVAL).await;
         let swept = tokio::task::spawn_blocking(move || (sweeper.sweep(), sweeper)).await;
-        let Ok((outcome, returned)) = swept else {
+        let Ok((outcome, returned_sweeper)) = swept else {
             return;
         };
-        sweeper = returned;
+        sweeper = returned_sweeper;
         match outcome {
             Ok(swept) => {
-                let Swept {
-                    flows,
-                    needless,
-                    replies,
-                    unrecorded,
+                let SweepResult {
+                    expired_flows,
+                    redundant_flows,
+                    orphaned_replies,
+                    drained_slots,
                 } = swept;
-                if flows + needless + replies > 0 {
+                if expired_flows + redundant_flows + orphaned_replies > 0 {
                     tracing::debug!(
-                        "swept {flows} flows, {needless} unneeded records and {replies} reply \
-                         records"
+                        "swept {expired_flows} flows, {redundant_flows} redundant flow entries and {orphaned_replies} reply \
+                         entries"
                     );
                 }
-                if !unrecorded.is_empty() && found.send(unrecorded).await.is_err() {
+                if !drained_slots.is_empty() && flowless_slots_tx.send(drained_slots).await.is_err()
+                {
                     return;
                 }
             }
@@ -302,16 +334,19 @@ async fn sweep(mut sweeper: Sweeper, found: mpsc::Sender<Unrecorded>) {
     }
 }
 
-/// The newest outcome: of several that wait, only the last one matters.
-async fn latest(source: &mut mpsc::Receiver<News<Outcome>>) -> Option<News<Outcome>> {
-    let mut news = source.recv().await?;
+/// Waits for an update from the source. If several are queued, returns the content of the newest
+/// with the timestamp of the oldest.
+async fn recv_latest_update(
+    source: &mut mpsc::Receiver<SourceUpdate<LoadResult>>,
+) -> Option<SourceUpdate<LoadResult>> {
+    let mut update = source.recv().await?;
     while let Ok(newer) = source.try_recv() {
-        news.what = newer.what;
+        update.value = newer.value;
     }
-    Some(news)
+    Some(update)
 }
 
-/// Hands the program's log lines to the agent's log, where they were asked for.
+/// Forwards the BPF program's log records to the agent's log, if packet logging is enabled.
 fn forward_packet_log(datapath: &mut Datapath) -> anyhow::Result<()> {
     let Some(logger) = datapath.packet_log()? else {
         return Ok(());

@@ -1,7 +1,7 @@
-//! What the agent remembers over its own restart and the machine's: who was drained by
-//! hand, who was healthy, who was given which address.
+//! The state that survives agent restarts and reboots: drained backends, health states, known
+//! peers, address allocations and DHCP leases.
 //!
-//! One small file of JSON in the state directory, replaced as a whole.
+//! It is stored in one small JSON file in the state directory, which is replaced atomically.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,181 +16,201 @@ use lb_model::ServiceName;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Map, Value};
 
-use super::drain::Target;
+use super::drain::DrainTarget;
 use crate::{
     ipam::{DhcpLease, Ledger},
     membership::Features,
 };
 
-/// Where the state directory is unless told otherwise: it outlives a reboot.
+/// The default state directory, whose contents survive a reboot.
 pub const DEFAULT_STATE_DIR: &str = "/var/lib/naru";
-/// Name of the file in the state directory.
-const FILE: &str = "state.json";
-/// Name of the last one that could not be read whole.
-const DAMAGED: &str = "state.json.damaged";
+/// Name of the state file in the state directory.
+const STATE_FILE: &str = "state.json";
+/// Name under which the last state file that failed to parse is preserved.
+const DAMAGED_STATE_FILE: &str = "state.json.damaged";
 
-/// What is remembered.
+/// The contents of `state.json`, which the agent reloads after a restart.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Memory {
-    /// Backends that `naru drain` took out.
-    pub(super) drained: BTreeSet<Target>,
-    /// What was found of those that are checked: after a restart nobody is taken for
-    /// healthy, or for new, who is not.
-    pub(super) health: Vec<Remembered>,
-    /// Where other nodes were met by gossip, by name.
+pub(super) struct PersistedState {
+    /// The backends that an operator has drained with `naru drain`.
+    #[serde(rename = "drained")]
+    pub(super) drained_backends: BTreeSet<DrainTarget>,
+    /// The last confirmed state of each health-checked endpoint, so that a restarted agent treats
+    /// no unhealthy endpoint as healthy or new.
+    #[serde(rename = "health")]
+    pub(super) endpoint_health: Vec<PersistedHealth>,
+    /// The gossip address of each known peer, by node name.
     #[serde(rename = "met")]
-    pub(super) peers: BTreeMap<String, SocketAddr>,
-    /// Those of them that take packets inside others.
-    pub(super) tunnels: BTreeSet<String>,
-    /// The features that each peer announced. Release dfde454 reads only `tunnels`.
-    pub(super) features: BTreeMap<String, Features>,
-    /// What was given out of pools, so that no address moves because of a restart.
-    pub(super) addresses: Ledger,
-    /// DHCP leases by client: they stay valid while the server is away.
-    pub(super) leases: BTreeMap<String, DhcpLease>,
+    pub(super) known_peers: BTreeMap<String, SocketAddr>,
+    /// The names of the known peers that accept GUE-encapsulated packets.
+    #[serde(rename = "tunnels")]
+    pub(super) gue_peers: BTreeSet<String>,
+    /// The features that each peer advertised. Release dfde454 ignores this field and reads only
+    /// the JSON key `tunnels`.
+    #[serde(rename = "features")]
+    pub(super) peer_features: BTreeMap<String, Features>,
+    /// The addresses allocated from pools, saved so that a restart changes no Service's address.
+    #[serde(rename = "addresses")]
+    pub(super) address_allocations: Ledger,
+    /// The DHCP leases by client name, saved so that they stay usable while the DHCP server is
+    /// unreachable.
+    #[serde(rename = "leases")]
+    pub(super) dhcp_leases: BTreeMap<String, DhcpLease>,
 }
 
-/// An endpoint of a service, and whether it was healthy.
+/// The saved health check state of one endpoint of a service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Remembered {
+pub(super) struct PersistedHealth {
     pub(super) service: ServiceName,
     pub(super) endpoint: SocketAddr,
     pub(super) healthy: bool,
 }
 
-/// A field of the file; nothing where it cannot be read.
-fn part<T: DeserializeOwned + Default>(fields: &Map<String, Value>, name: &str) -> T {
+/// Deserializes one top-level field of the state file. Returns the default value if the field is
+/// missing or invalid.
+fn parse_field_or_default<T: DeserializeOwned + Default>(
+    fields: &Map<String, Value>,
+    name: &str,
+) -> T {
     let value = fields.get(name).cloned().unwrap_or_default();
     serde_json::from_value(value).unwrap_or_default()
 }
 
-/// Why the file cannot be read or written.
+/// A failure to read or write the state file.
 #[derive(Debug, thiserror::Error)]
 #[error("{path}: {source}")]
-pub(super) struct MemoryError {
+pub(super) struct StateFileError {
     path: PathBuf,
     source: io::Error,
 }
 
-impl Memory {
-    /// Reads what the last agent left; nothing where there was none. Of a file that is damaged, or of a
-    /// later version, what can be read counts, and the file is kept beside the next one.
-    pub(super) fn load(state_dir: &Path) -> (Self, Option<MemoryError>) {
-        let path = state_dir.join(FILE);
+impl PersistedState {
+    /// Loads the state file, or returns the default state if there is none. If the file is damaged
+    /// or from a newer version, returns its readable fields together with an error, and renames it
+    /// to `state.json.damaged`.
+    pub(super) fn load(state_dir: &Path) -> (Self, Option<StateFileError>) {
+        let path = state_dir.join(STATE_FILE);
         let bytes = match fs::read(&path) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return (Self::default(), None);
             }
-            Err(source) => return (Self::default(), Some(MemoryError { path, source })),
+            Err(source) => return (Self::default(), Some(StateFileError { path, source })),
         };
         let error = match serde_json::from_slice(&bytes) {
-            Ok(memory) => return (memory, None),
+            Ok(persisted) => return (persisted, None),
             Err(error) => error,
         };
         let fields: Map<String, Value> = serde_json::from_slice(&bytes).unwrap_or_default();
-        let memory = Self {
-            drained: part(&fields, "drained"),
-            health: part(&fields, "health"),
-            peers: part(&fields, "met"),
-            tunnels: part(&fields, "tunnels"),
-            features: part(&fields, "features"),
-            addresses: part(&fields, "addresses"),
-            leases: part(&fields, "leases"),
+        let persisted = Self {
+            drained_backends: parse_field_or_default(&fields, "drained"),
+            endpoint_health: parse_field_or_default(&fields, "health"),
+            known_peers: parse_field_or_default(&fields, "met"),
+            gue_peers: parse_field_or_default(&fields, "tunnels"),
+            peer_features: parse_field_or_default(&fields, "features"),
+            address_allocations: parse_field_or_default(&fields, "addresses"),
+            dhcp_leases: parse_field_or_default(&fields, "leases"),
         };
-        let source = match fs::rename(&path, state_dir.join(DAMAGED)) {
+        let source = match fs::rename(&path, state_dir.join(DAMAGED_STATE_FILE)) {
             Ok(()) => error.into(),
             Err(error) => error,
         };
-        (memory, Some(MemoryError { path, source }))
+        (persisted, Some(StateFileError { path, source }))
     }
 
-    /// Replaces the file: who reads it finds the old text or the new one, whatever
-    /// happens meanwhile.
-    pub(super) fn save(&self, state_dir: &Path) -> Result<(), MemoryError> {
-        let path = state_dir.join(FILE);
-        let draft = state_dir.join(format!(".{FILE}.new"));
+    /// Replaces the state file atomically. A reader sees either the old or the new contents, even
+    /// after a crash.
+    pub(super) fn save(&self, state_dir: &Path) -> Result<(), StateFileError> {
+        let path = state_dir.join(STATE_FILE);
+        let temp_path = state_dir.join(format!(".{STATE_FILE}.new"));
         let write = || -> io::Result<()> {
-            // For root alone, as it names pods.
+            // Only root may read the directory, because the file contains pod names.
             let mut dir = DirBuilder::new();
             dir.recursive(true).mode(0o700).create(state_dir)?;
-            let mut file = File::create(&draft)?;
+            let mut file = File::create(&temp_path)?;
             serde_json::to_writer_pretty(&mut file, self)?;
             file.write_all(b"\n")?;
             file.sync_all()?;
-            fs::rename(&draft, &path)?;
+            fs::rename(&temp_path, &path)?;
             File::open(state_dir)?.sync_all()
         };
-        write().map_err(|source| MemoryError { path, source })
+        write().map_err(|source| StateFileError { path, source })
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use lb_model::BalancerName;
+    use lb_model::LoadBalancerName;
     use lb_source::manifest;
 
     use super::*;
-    use crate::ipam::{self, Authority};
+    use crate::ipam::{self, Allocator};
 
     #[test]
-    fn what_was_saved_is_loaded_and_what_is_broken_is_named() {
+    fn state_file_round_trips_and_a_damaged_file_is_reported_and_preserved() {
         let dir = tempfile::tempdir().expect("directory");
         let load = || {
-            let (memory, error) = Memory::load(dir.path());
+            let (persisted, error) = PersistedState::load(dir.path());
             assert!(error.is_none(), "{error:?}");
-            memory
+            persisted
         };
-        assert_eq!(load(), Memory::default(), "nothing yet");
+        assert_eq!(
+            load(),
+            PersistedState::default(),
+            "a missing file gives the default state"
+        );
         let drained = ["10.0.0.1:80", "10.0.0.2", "default/web-0"];
-        let memory = Memory {
-            drained: drained.map(|text| text.parse().expect("target")).into(),
-            health: vec![Remembered {
+        let persisted = PersistedState {
+            drained_backends: drained.map(|text| text.parse().expect("target")).into(),
+            endpoint_health: vec![PersistedHealth {
                 service: ServiceName("-/web:80".to_owned()),
                 endpoint: "10.0.0.1:80".parse().expect("address"),
                 healthy: false,
             }],
-            peers: BTreeMap::from([(
+            known_peers: BTreeMap::from([(
                 "nuc02".to_owned(),
                 "192.168.56.102:7947".parse().expect("address"),
             )]),
-            tunnels: ["nuc02".to_owned()].into(),
-            features: [("nuc02".to_owned(), Features::supported())].into(),
-            addresses: serde_json::from_str(
+            gue_peers: ["nuc02".to_owned()].into(),
+            peer_features: [("nuc02".to_owned(), Features::supported())].into(),
+            address_allocations: serde_json::from_str(
                 r#"{"clock": 2, "entries": {"default/web": {"generation": 1, "stamp": 2,
                     "addresses": ["10.0.0.9"], "pool": "first", "released": false}}}"#,
             )
             .expect("ledger"),
-            leases: [("lan/default/web".to_owned(), DhcpLease::default())].into(),
+            dhcp_leases: [("lan/default/web".to_owned(), DhcpLease::default())].into(),
         };
-        memory.save(dir.path()).expect("saved");
-        let new = dir.path().join("a/b");
-        memory
-            .save(&new)
+        persisted.save(dir.path()).expect("saved");
+        let missing_dir = dir.path().join("a/b");
+        persisted
+            .save(&missing_dir)
             .expect("saved where there was no directory");
-        assert_eq!(Memory::load(&new).0, memory);
-        memory.save(dir.path()).expect("saved again");
-        assert_eq!(load(), memory);
-        // Of a later version, or damaged: what can be read counts, and the file is kept.
-        let file = dir.path().join(FILE);
-        let later = r#"{"met": [], "drained": ["10.0.0.2"]}"#;
-        for (text, drained) in [(later, 1), ("{", 0), ("", 0)] {
+        assert_eq!(PersistedState::load(&missing_dir).0, persisted);
+        persisted.save(dir.path()).expect("saved again");
+        assert_eq!(load(), persisted);
+        // A damaged file, or one from a newer version: the readable fields are used, and the file
+        // is preserved.
+        let file = dir.path().join(STATE_FILE);
+        let newer_version = r#"{"met": [], "drained": ["10.0.0.2"]}"#;
+        for (text, drained) in [(newer_version, 1), ("{", 0), ("", 0)] {
             fs::write(&file, text).expect("write");
-            let (read, error) = Memory::load(dir.path());
-            assert_eq!(read.drained.len(), drained, "{text}");
+            let (loaded, error) = PersistedState::load(dir.path());
+            assert_eq!(loaded.drained_backends.len(), drained, "{text}");
             let error = error.expect("damaged").to_string();
             assert!(error.contains("state.json: "), "{error}");
-            let kept = fs::read_to_string(dir.path().join(DAMAGED)).expect("kept");
-            assert_eq!((&*kept, file.exists()), (text, false));
+            let preserved = fs::read_to_string(dir.path().join(DAMAGED_STATE_FILE))
+                .expect("the damaged file is preserved");
+            assert_eq!((&*preserved, file.exists()), (text, false));
         }
     }
 
-    /// As the first release wrote it (4b4955e), on one of three nodes.
+    /// The fixture was written by the first release (4b4955e), on one node of a three-node cluster.
     #[test]
-    fn a_file_of_the_first_release_opens_with_every_address_where_it_was() {
-        let memory: Memory = serde_json::from_str(include_str!("persist/format-1.json")).unwrap();
-        assert_eq!(memory.peers.len(), 2);
+    fn state_file_of_the_first_release_loads_and_keeps_all_address_assignments() {
+        let persisted: PersistedState =
+            serde_json::from_str(include_str!("persist/format-1.json")).unwrap();
+        assert_eq!(persisted.known_peers.len(), 2);
         let pool = "apiVersion: metallb.io/v1beta1\nkind: IPAddressPool\nmetadata: {name: lan}\n\
                     spec: {addresses: [192.168.56.20-192.168.56.22]}\n";
         let service = |name: &str| {
@@ -199,26 +219,39 @@ mod tests {
                  spec: {{type: LoadBalancer, ports: [{{port: 80}}]}}\n"
             )
         };
-        // By its name one comes first that is new.
+        // `aaa` is new and sorts first, so it would take an address if the saved assignments were
+        // ignored.
         let services = ["aaa", "alpha", "beta", "gamma"].map(service).concat();
         let loaded = manifest::parse("world.yaml", &format!("{pool}{services}")).unwrap();
-        let assigned = ipam::assign(&loaded.desired, &memory.addresses, Authority::This);
-        let has = |name: &str| {
-            let addresses = assigned
+        let assignment = ipam::assign(
+            &loaded.desired,
+            &persisted.address_allocations,
+            Allocator::Standalone,
+        );
+        let address_of = |name: &str| {
+            let addresses = assignment
                 .addresses
-                .get(&BalancerName(format!("default/{name}")));
-            addresses.map(|it| it.iter().map(ToString::to_string).collect::<String>())
+                .get(&LoadBalancerName(format!("default/{name}")));
+            addresses.map(|addresses| {
+                addresses
+                    .iter()
+                    .map(ToString::to_string)
+                    .collect::<String>()
+            })
         };
-        let all = ["alpha", "beta", "gamma", "aaa"].map(has);
+        let actual = ["alpha", "beta", "gamma", "aaa"].map(address_of);
         let expected = ["192.168.56.21", "192.168.56.20", "192.168.56.22"];
-        assert_eq!(all[..3], expected.map(|it| Some(it.to_owned())));
-        assert_eq!(all[3], None);
+        assert_eq!(
+            actual[..3],
+            expected.map(|address| Some(address.to_owned()))
+        );
+        assert_eq!(actual[3], None);
     }
 
     #[test]
     fn golden_state_file_survives_a_round_trip() {
         let golden = include_str!("../../../tests/formats/state.json");
-        let parsed: Memory = serde_json::from_str(golden).unwrap();
+        let parsed: PersistedState = serde_json::from_str(golden).unwrap();
         let expected: Value = serde_json::from_str(golden).unwrap();
         assert_eq!(serde_json::to_value(parsed).unwrap(), expected);
     }

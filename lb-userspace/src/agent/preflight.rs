@@ -1,43 +1,45 @@
-//! What can be known before anything is attached or pinned.
+//! Startup checks that run before any program is attached or any map is pinned.
 
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::Context;
 use lb_node::{
     datapath::{self, DatapathError},
-    net::{Link, Network, Snapshot},
+    net::{Link, NetlinkClient, NetworkSnapshot},
 };
-use lb_source::{Outcome, Rejected};
+use lb_source::{LoadResult, RejectedSource};
 use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
 use tokio::net::TcpListener;
 
 use super::{Options, host::interfaces};
 use crate::{
-    membership::{self, Key},
+    membership::{self, GossipKey},
     observe::{http, metrics},
 };
 
-/// What the checks have opened and read.
-pub(super) struct Ready {
-    /// Where metrics are served; none: nowhere.
-    pub(super) metrics: Option<TcpListener>,
-    /// Where kube-proxy's health port is served; none: nowhere.
-    pub(super) healthz: Option<TcpListener>,
-    /// How to join the other nodes; none: this node is alone.
-    pub(super) gossip: Option<membership::Options>,
+/// The listeners and gossip settings that the preflight checks have prepared for the agent.
+pub(super) struct StartupResources {
+    /// The listener for the metrics endpoint. `None` if metrics are disabled.
+    pub(super) metrics_listener: Option<TcpListener>,
+    /// The listener for the `--healthz` address. `None` if that option is not set.
+    pub(super) healthz_listener: Option<TcpListener>,
+    /// The validated settings for joining gossip. `None` on a standalone node.
+    pub(super) gossip_options: Option<membership::Options>,
 }
 
-/// Checks what the options name on this machine, and the `first` outcome of the source.
+/// Validates the options against this host and checks the first result of the source. Also opens
+/// the listeners and loads the gossip key.
 ///
 /// # Errors
-/// Each names the object, the cause and the remedy.
-pub(super) async fn check(
+///
+/// Returns the first failed check. The message names the object, the cause and the remedy.
+pub(super) async fn run_preflight_checks(
     options: &Options,
-    network: &Network,
-    first: &Outcome,
-) -> anyhow::Result<Ready> {
+    network: &NetlinkClient,
+    first_outcome: &LoadResult,
+) -> anyhow::Result<StartupResources> {
     let snapshot = &network.snapshot().await?;
-    let uplinks = uplinks(options, snapshot, network).await?;
+    let uplinks = find_uplinks(options, snapshot, network).await?;
     if let Some(link) = uplinks.iter().find(|link| link.loopback) {
         anyhow::bail!(
             "{} is the loopback; name the interface that clients reach with --interface",
@@ -45,17 +47,17 @@ pub(super) async fn check(
         );
     }
     if !datapath::is_attached(&options.datapath.pin_dir) {
-        if let Err(rejected) = first {
-            return Err(refused(rejected));
+        if let Err(rejected) = first_outcome {
+            return Err(invalid_source_error(rejected));
         }
-        if let Some(link) = uplinks.iter().find(|link| link.xdp) {
+        if let Some(link) = uplinks.iter().find(|link| link.has_xdp_program) {
             let interface = link.name.clone();
-            return Err(DatapathError::Occupied { interface }.into());
+            return Err(DatapathError::XdpAlreadyAttached { interface }.into());
         }
     }
     if let Some(path) = &options.cgroup {
-        let kind = statfs(path).map(|it| it.filesystem_type());
-        let cause = match kind {
+        let filesystem_type = statfs(path).map(|stats| stats.filesystem_type());
+        let cause = match filesystem_type {
             Ok(CGROUP2_SUPER_MAGIC) => None,
             Ok(_) => Some("it is in no cgroup2 file system".to_owned()),
             Err(errno) => Some(errno.desc().to_owned()),
@@ -68,67 +70,69 @@ pub(super) async fn check(
             );
         }
     }
-    let gossip = gossip(options, snapshot, &uplinks, first)?;
-    let metrics = match options.metrics {
-        Some(address) => Some(metrics::listen(address).await?),
+    let gossip = build_gossip_options(options, snapshot, &uplinks, first_outcome)?;
+    let metrics = match options.metrics_address {
+        Some(address) => Some(metrics::bind_listener(address).await?),
         None => None,
     };
-    let healthz = match options.healthz {
-        Some(address) => Some(http::listen("--healthz", address).await?),
+    let healthz = match options.healthz_address {
+        Some(address) => Some(http::bind_listener("--healthz", address).await?),
         None => None,
     };
-    Ok(Ready {
-        metrics,
-        healthz,
-        gossip,
+    Ok(StartupResources {
+        metrics_listener: metrics,
+        healthz_listener: healthz,
+        gossip_options: gossip,
     })
 }
 
-/// Why a source is not taken while nothing is in force.
-pub(super) fn refused(rejected: &Rejected) -> anyhow::Error {
+/// Builds the error with which the agent exits if the source is invalid and no previous
+/// configuration is in the maps.
+pub(super) fn invalid_source_error(rejected: &RejectedSource) -> anyhow::Error {
     anyhow::anyhow!("{rejected}").context("refused")
 }
 
-fn gossip(
+fn build_gossip_options(
     options: &Options,
-    snapshot: &Snapshot,
+    snapshot: &NetworkSnapshot,
     uplinks: &[&Link],
-    first: &Outcome,
+    first_outcome: &LoadResult,
 ) -> anyhow::Result<Option<membership::Options>> {
     let Some(gossip) = &options.gossip else {
         return Ok(None);
     };
-    let key = Key::load(&gossip.key)?;
-    // The InternalIP of this node, IPv4 before IPv6.
-    let own = || {
-        let nodes = &first.as_ref().ok()?.desired.nodes;
-        nodes.get(&options.node)?.addresses.first().copied()
+    let key = GossipKey::load(&gossip.key_file)?;
+    // The InternalIP of this node, preferring IPv4 over IPv6.
+    let internal_ip = || {
+        let nodes = &first_outcome.as_ref().ok()?.desired.nodes;
+        nodes.get(&options.node_name)?.addresses.first().copied()
     };
     let ip = gossip
         .address
-        .or_else(own)
-        .or_else(|| first_address(snapshot, uplinks))
+        .or_else(internal_ip)
+        .or_else(|| default_gossip_address(snapshot, uplinks))
         .context("cannot tell which address to gossip from; give --gossip-address")?;
     let gossip = membership::Options {
-        node: options.node.clone(),
+        node: options.node_name.clone(),
         address: SocketAddr::new(ip, gossip.port),
         key,
         hold_down: options.hold_down.unwrap_or_default(),
         state_dir: options.state_dir.clone(),
     };
-    gossip.check()?;
+    gossip.validate()?;
     Ok(Some(gossip))
 }
 
-/// Returns the default route's interfaces, unless discovery is off, and then the named ones by name.
-/// Pod overlays are left out if there are others.
-async fn uplinks<'a>(
+/// Returns the uplinks: first the default routes' interfaces, unless discovery is disabled, then
+/// the interfaces matched by `--interface`, sorted by name. Pod overlays are omitted if there are
+/// several `--interface` values.
+async fn find_uplinks<'a>(
     options: &'a Options,
-    snapshot: &'a Snapshot,
-    network: &Network,
+    snapshot: &'a NetworkSnapshot,
+    network: &NetlinkClient,
 ) -> anyhow::Result<Vec<&'a Link>> {
     let mut links = Vec::new();
-    if interfaces::is_auto(&options.interfaces) {
+    if interfaces::is_discovery_enabled(&options.interfaces) {
         let defaults = network.default_interfaces().await?;
         links.extend(
             defaults
@@ -137,25 +141,26 @@ async fn uplinks<'a>(
         );
         links.retain(|link: &&Link| !link.is_host_only());
     }
-    let mut named: Vec<_> = interfaces::present(&options.interfaces, snapshot).collect();
+    let mut named: Vec<_> = interfaces::matching_links(&options.interfaces, snapshot).collect();
     named.retain(|link| options.interfaces.len() == 1 || !snapshot.is_pod_overlay(link));
     named.sort_by_key(|link| &link.name);
     links.extend(named);
     Ok(links)
 }
 
-/// Returns an address of the first uplink that has one. Without an uplink, the host must have a single
-/// card with an address, since a guess among several would stay wrong until the next restart.
-fn first_address(snapshot: &Snapshot, uplinks: &[&Link]) -> Option<IpAddr> {
+/// Returns an address of the first uplink that has one. Without an uplink, returns an address only
+/// if exactly one NIC has one, because a wrong guess among several would persist until the next
+/// restart.
+fn default_gossip_address(snapshot: &NetworkSnapshot, uplinks: &[&Link]) -> Option<IpAddr> {
     let address_of = |link: &Link| {
-        let v4 = snapshot.first_global(link.index, false);
-        v4.or_else(|| snapshot.first_global(link.index, true))
+        let v4 = snapshot.preferred_source_address(link.index, false);
+        v4.or_else(|| snapshot.preferred_source_address(link.index, true))
     };
     if !uplinks.is_empty() {
         return uplinks.iter().copied().find_map(address_of);
     }
     let links = snapshot.links.values();
-    let cards = links.filter(|link| !link.is_tunnel() && snapshot.leads_off_host(link, false));
-    let mut addresses = cards.filter_map(address_of);
+    let nics = links.filter(|link| !link.is_tunnel() && snapshot.leads_off_host(link, false));
+    let mut addresses = nics.filter_map(address_of);
     addresses.next().filter(|_| addresses.next().is_none())
 }

@@ -1,142 +1,146 @@
-//! All that the agent knows, in parts. A part knows its own matter and those that its methods are
-//! given; what takes several of them stands in [`super::reconcile`] and [`super::report`].
+//! The agent's state, divided into components. A component accesses only itself and the components
+//! passed to its methods. Logic that spans several components is in the `impl AgentState` blocks of
+//! other modules.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use lb_common::AddressUse;
-use lb_model::Prefixes;
+use lb_common::AddressRoles;
+use lb_model::InterfacePrefixes;
 use lb_node::{
     announce::Announcer,
-    datapath::{Datapath, Lease},
-    net::Network,
+    datapath::{ArpDeadline, Datapath},
+    net::NetlinkClient,
 };
 use lb_source::Source;
 
 use super::{
     Options,
-    address::{assign::Addresses, dhcp::Leases},
-    apply::InForce,
-    health::Health,
-    host::{links::Links, netlink_cache::Survey, pods::Pods},
+    address::{assign::AddressAssigner, dhcp::DhcpLeases},
+    apply::AppliedState,
+    health::BackendHealth,
+    host::{links::Links, netlink_cache::NetlinkCache, pods::PodVeths},
     monitor::{
-        health_node_port::Probes, health_ports::HealthPorts, healthz::Healthz, notify::Hook,
-        warnings::Warnings,
+        health_node_port::HealthCheckNodePorts, health_ports::HealthPortBinder,
+        healthz::HealthzServer, notify::NotifyHook, warnings::Warnings,
     },
-    peer::{members::Cluster, reachability::Peers},
-    persist::Memory,
-    selftest::path_probe::Trips,
-    source::Wanted,
-    vip::{bgp::Routers, conflicts::Acd, election_state::Ownership},
+    peer::{members::GossipState, reachability::ForwardingPeers},
+    persist::PersistedState,
+    selftest::path_probe::PathProber,
+    source::SourceState,
+    vip::{bgp::BgpAdvertiser, conflicts::ConflictDetector, election_state::ElectionState},
 };
-use crate::{health::Checker, k8s::status::StatusWriter};
+use crate::{health::HealthChecker, k8s::status::StatusWriter};
 
-/// The agent's state, in the order of the pipeline.
-pub(super) struct State {
+/// All state of the agent, in the order of the reconcile pipeline.
+pub(super) struct AgentState {
     pub(super) options: Options,
-    /// What the source wants.
-    pub(super) wanted: Wanted,
-    /// Who has which address of the pools.
-    pub(super) addresses: Addresses,
-    /// Addresses that DHCP servers have granted.
-    pub(super) leases: Leases,
-    /// The IPv6 prefixes of this node.
-    pub(super) prefixes: Prefixes,
-    /// Who answers its health check.
-    pub(super) health: Health,
-    /// The other nodes.
-    pub(super) cluster: Cluster,
-    /// Those of them that frames can be handed over to.
-    pub(super) peers: Peers,
-    /// The host's ends of pods' cables.
-    pub(super) pods: Pods,
-    /// The interfaces.
+    /// The latest valid configuration from the source, and the source's status.
+    pub(super) source_state: SourceState,
+    /// The assignment of pool addresses to LoadBalancer Services.
+    pub(super) address_assigner: AddressAssigner,
+    /// The Service addresses leased from DHCP servers.
+    pub(super) dhcp_leases: DhcpLeases,
+    /// The IPv6 prefixes on this node's interfaces.
+    pub(super) local_ipv6_prefixes: InterfacePrefixes,
+    /// The backend health checks and their results.
+    pub(super) backend_health: BackendHealth,
+    /// The other Naru nodes, as known by gossip.
+    pub(super) gossip: GossipState,
+    /// The nodes that packets can be forwarded to, on-link or by GUE.
+    pub(super) forwarding_peers: ForwardingPeers,
+    /// The host-side veths of the local pods.
+    pub(super) pod_veths: PodVeths,
+    /// The host's network interfaces and their BPF attachments.
     pub(super) links: Links,
-    /// What the kernel said of the network.
-    pub(super) survey: Survey,
-    /// What the maps hold.
-    pub(super) in_force: InForce,
-    /// Who else on the LAN has addresses.
-    pub(super) acd: Acd,
-    /// What this node announces.
-    pub(super) ownership: Ownership,
-    /// Whom it tells of it by BGP.
-    pub(super) routers: Routers,
-    /// Whether clients are served by it.
-    pub(super) trips: Trips,
-    /// What is in the way.
+    /// The links, addresses and routes cached from netlink.
+    pub(super) netlink_cache: NetlinkCache,
+    /// The configuration currently applied to the BPF maps.
+    pub(super) applied: AppliedState,
+    /// Detects other hosts on the LAN that use a VIP.
+    pub(super) conflict_detector: ConflictDetector,
+    /// The results of the VIP elections, including the VIPs that this node announces.
+    pub(super) election: ElectionState,
+    /// The BGP sessions, and the VIPs advertised over them.
+    pub(super) bgp: BgpAdvertiser,
+    /// Probes that check whether client traffic to each VIP reaches a backend and returns.
+    pub(super) path_prober: PathProber,
+    /// Reconcile failures and host misconfigurations, shown in `naru status`.
     pub(super) warnings: Warnings,
-    /// What outlives the agent beside the kernel side.
-    pub(super) memory: Memory,
-    pub(super) network: Network,
+    /// The state that is saved to disk for the next agent.
+    pub(super) persisted: PersistedState,
+    pub(super) network: NetlinkClient,
     pub(super) datapath: Datapath,
-    /// Until when the program answers for what is claimed.
-    pub(super) lease: Lease,
+    /// The deadline until which the BPF program answers ARP and NDP for the claimed VIPs.
+    pub(super) arp_deadline: ArpDeadline,
     pub(super) announcer: Announcer,
-    pub(super) probes: Probes,
-    /// What is answered in kube-proxy's place.
-    pub(super) healthz: Healthz,
-    /// Writes into a cluster what this node announces.
-    pub(super) cluster_status: Option<StatusWriter>,
-    /// Tells the administrator's program of it.
-    pub(super) hook: Option<Hook>,
+    pub(super) health_check_node_ports: HealthCheckNodePorts,
+    /// Serves `/healthz` and `/livez` in place of kube-proxy.
+    pub(super) healthz_server: HealthzServer,
+    /// Writes this node's announcement status to the Kubernetes API. `None` for other sources.
+    pub(super) kubernetes_status_writer: Option<StatusWriter>,
+    /// Runs the `--notify` program on VIP and service events, if one is configured.
+    pub(super) notify_hook: Option<NotifyHook>,
 }
 
-/// The addresses that a node may announce as far as its maps say.
-pub(super) fn announceable(datapath: &Datapath) -> BTreeSet<IpAddr> {
-    let all = datapath.addresses();
-    all.filter(|(_, usage)| usage.contains(AddressUse::ANNOUNCED))
+/// Returns the VIPs that the BPF maps mark as eligible for announcement.
+pub(super) fn announceable_vips(datapath: &Datapath) -> BTreeSet<IpAddr> {
+    let addresses = datapath.addresses();
+    addresses
+        .filter(|(_, usage)| usage.contains(AddressRoles::ANNOUNCED))
         .map(|(addr, _)| addr.to_ip())
         .collect()
 }
 
-impl State {
-    /// Of an agent that has done nothing yet.
+impl AgentState {
+    /// Creates the initial state from the pinned maps and the state file, before the source is
+    /// applied.
     pub(super) fn new(
         options: Options,
         mut datapath: Datapath,
-        lease: Lease,
-        network: Network,
+        arp_deadline: ArpDeadline,
+        network: NetlinkClient,
         announcer: Announcer,
-        memory: Memory,
-        checker: Checker,
+        persisted: PersistedState,
+        checker: HealthChecker,
     ) -> Self {
-        let cluster_status = match &options.source {
-            Source::Cluster(cluster) => {
-                Some(StatusWriter::start(cluster.clone(), options.node.clone()))
-            }
+        let kubernetes_status_writer = match &options.source {
+            Source::Cluster(cluster) => Some(StatusWriter::start(
+                cluster.clone(),
+                options.node_name.clone(),
+            )),
             _ => None,
         };
-        let hook = options.notify.clone().map(|program| {
-            let left = datapath.claims().into_keys().collect();
-            Hook::start(program, options.node.clone(), left)
+        let notify_hook = options.notify_program.clone().map(|program| {
+            let inherited_vips = datapath.claims().into_keys().collect();
+            NotifyHook::start(program, options.node_name.clone(), inherited_vips)
         });
-        let health_ports = HealthPorts::new(options.kube_proxy.as_ref(), &mut datapath);
+        let port_binder = HealthPortBinder::new(options.kube_proxy.as_ref(), &mut datapath);
         Self {
-            wanted: Wanted::new(&options.source),
-            addresses: Addresses::default(),
-            leases: Leases::new(memory.leases.clone()),
-            prefixes: Prefixes::new(),
-            health: Health::new(checker),
-            cluster: Cluster::new(&options, &memory),
-            peers: Peers::default(),
-            pods: Pods::default(),
+            source_state: SourceState::new(&options.source),
+            address_assigner: AddressAssigner::default(),
+            dhcp_leases: DhcpLeases::new(persisted.dhcp_leases.clone()),
+            local_ipv6_prefixes: InterfacePrefixes::new(),
+            backend_health: BackendHealth::new(checker),
+            gossip: GossipState::new(&options, &persisted),
+            forwarding_peers: ForwardingPeers::default(),
+            pod_veths: PodVeths::default(),
             links: Links::default(),
-            survey: Survey::default(),
-            in_force: InForce::inherited(&datapath),
-            acd: Acd::new(&datapath.claims()),
-            ownership: Ownership::default(),
-            routers: Routers::new(announceable(&datapath)),
-            trips: Trips::default(),
+            netlink_cache: NetlinkCache::default(),
+            applied: AppliedState::from_pinned_maps(&datapath),
+            conflict_detector: ConflictDetector::new(&datapath.claims()),
+            election: ElectionState::default(),
+            bgp: BgpAdvertiser::new(announceable_vips(&datapath)),
+            path_prober: PathProber::default(),
             warnings: Warnings::default(),
-            memory,
+            persisted,
             network,
             datapath,
-            lease,
+            arp_deadline,
             announcer,
-            probes: Probes::new(health_ports.clone()),
-            healthz: Healthz::new(health_ports, options.kube_proxy.clone()),
-            cluster_status,
-            hook,
+            health_check_node_ports: HealthCheckNodePorts::new(port_binder.clone()),
+            healthz_server: HealthzServer::new(port_binder, options.kube_proxy.clone()),
+            kubernetes_status_writer,
+            notify_hook,
             options,
         }
     }

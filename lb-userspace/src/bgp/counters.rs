@@ -1,32 +1,35 @@
-//! What both sides of a session have sent.
+//! Counters of the messages that a BGP session has sent and received.
 
 use netgauze_bgp_pkt::BgpMessage;
 use serde::{Deserialize, Serialize};
 
-/// Messages since the agent speaks to a router.
+/// Counters of the BGP messages exchanged with one peer, accumulated over reconnects.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MessageCounts {
-    /// By this node.
-    pub sent: ByKind,
-    /// By the router.
-    pub received: ByKind,
+    /// Messages that this node sent to the peer.
+    pub sent: CountsByType,
+    /// Messages that this node received from the peer.
+    pub received: CountsByType,
 }
 
-/// Messages of one side.
+/// BGP message counters for one direction, by message type.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "BGP's own words")]
-pub struct ByKind {
+#[allow(
+    missing_docs,
+    reason = "the fields are named after BGP's message types"
+)]
+pub struct CountsByType {
     pub opens: u64,
     pub updates: u64,
     pub notifications: u64,
     pub keepalives: u64,
-    /// Those of other kinds, too.
+    /// Number of messages of all types, including ROUTE-REFRESH.
     pub total: u64,
 }
 
-impl ByKind {
-    /// Counts a message; none stands for an update that nobody has read.
-    pub(super) fn count(&mut self, message: Option<&BgpMessage>) {
+impl CountsByType {
+    /// Counts one message. `None` stands for a received UPDATE, which is not parsed.
+    pub(super) fn count_message(&mut self, message: Option<&BgpMessage>) {
         self.total += 1;
         match message {
             Some(BgpMessage::Open(_)) => self.opens += 1,

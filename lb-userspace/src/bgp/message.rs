@@ -1,4 +1,4 @@
-//! The messages of a session: what this node says, and as much as it has to understand.
+//! Builds the BGP messages that this node sends, and parses the received messages that it needs.
 
 use std::{
     collections::BTreeMap,
@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Context, bail, ensure};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
-use lb_model::{RouteAttributes, RouteCommunity, Router};
+use lb_model::{BgpCommunity, BgpPeerConfig, RouteAttributes};
 use netgauze_bgp_pkt::{
     BgpMessage,
     capabilities::{
@@ -31,207 +31,224 @@ use netgauze_iana::address_family::{AddressFamily, AddressType};
 use netgauze_parse_utils::{WritablePdu, reader::SliceReader, traits::ParseFromWithOneInput};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-/// What stands for a number of 32 bits where there is room for 16 (RFC 6793).
-const TRANS: u16 = 23_456;
-/// Marker, length and type.
-const HEADER: usize = 19;
-/// The longest message.
-const LONGEST: usize = 4096;
-const UPDATE: u8 = 2;
-/// Networks of a message: of either family they fit.
-const AT_ONCE: usize = 128;
-/// How much routes are preferred within an autonomous system unless said.
-const LOCAL_PREF: u32 = 100;
-/// For how many seconds a router keeps routes while an agent restarts.
-const RESTART: u16 = 120;
+/// AS_TRANS, the placeholder for a 4-octet AS number in a 2-octet field (RFC 6793).
+const AS_TRANS: u16 = 23_456;
+/// Length of the BGP message header in bytes: marker, length and type.
+const HEADER_LEN: usize = 19;
+/// Maximum length of a BGP message in bytes (RFC 4271).
+const MAX_MESSAGE_LEN: usize = 4096;
+const TYPE_UPDATE: u8 = 2;
+/// Maximum number of prefixes in one UPDATE. This many fit into a message for either address
+/// family.
+const MAX_PREFIXES_PER_UPDATE: usize = 128;
+/// The LOCAL_PREF sent to iBGP peers if the advertisement does not set one.
+const DEFAULT_LOCAL_PREF: u32 = 100;
+/// The graceful restart time in seconds, for which a peer keeps the routes while the agent
+/// restarts.
+const GRACEFUL_RESTART_SECS: u16 = 120;
 
-/// What routes are told by, beside their own attributes.
+/// The negotiated session parameters that determine how routes are encoded in UPDATE messages.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Terms {
-    /// Whether both sides are of one autonomous system.
-    pub(super) internal: bool,
+pub(super) struct SessionParams {
+    /// Whether both speakers are in the same autonomous system (iBGP).
+    pub(super) is_ibgp: bool,
     pub(super) local_asn: u32,
-    /// Whether the router knows numbers of 32 bits.
-    pub(super) four_octets: bool,
-    /// Where it sends packets of IPv4, and of IPv6; none where it is told no such routes.
+    /// Whether the peer supports 4-octet AS numbers (RFC 6793).
+    pub(super) four_octet_asn: bool,
+    /// The next hops for IPv4 and IPv6 routes, in that order. `None` means that no routes of that
+    /// family are advertised.
     pub(super) next_hops: [Option<IpAddr>; 2],
 }
 
-impl Terms {
-    /// Where the router sends packets for a network.
+impl SessionParams {
+    /// Returns the next hop to advertise for a prefix, or `None` if its address family is not
+    /// advertised.
     pub(super) fn next_hop(&self, net: &IpNet) -> Option<IpAddr> {
         self.next_hops[usize::from(net.addr().is_ipv6())]
     }
 }
 
-/// Reads a message; none where it is about the router's own routes.
-pub(super) async fn read(
+/// Reads one BGP message from the stream. Returns `None` for an UPDATE, because received routes are
+/// ignored.
+pub(super) async fn read_message(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> anyhow::Result<Option<BgpMessage>> {
-    let mut frame = vec![0; HEADER];
-    let read = stream.read_exact(&mut frame).await;
-    read.map_err(|error| match error.kind() {
+    let mut frame = vec![0; HEADER_LEN];
+    let result = stream.read_exact(&mut frame).await;
+    result.map_err(|error| match error.kind() {
         io::ErrorKind::UnexpectedEof => anyhow::anyhow!("the router closed the connection"),
         _ => error.into(),
     })?;
     let len = usize::from(u16::from_be_bytes([frame[16], frame[17]]));
     ensure!(
-        (HEADER..=LONGEST).contains(&len) && frame[..16] == [0xff; 16],
-        "the router sends something else than BGP"
+        (HEADER_LEN..=MAX_MESSAGE_LEN).contains(&len) && frame[..16] == [0xff; 16],
+        "the router sent data that is not a BGP message"
     );
     frame.resize(len, 0);
-    stream.read_exact(&mut frame[HEADER..]).await?;
-    if frame[18] == UPDATE {
+    stream.read_exact(&mut frame[HEADER_LEN..]).await?;
+    if frame[18] == TYPE_UPDATE {
         return Ok(None);
     }
     let mut context = BgpParsingContext::default();
     let message = BgpMessage::parse(&mut SliceReader::new(&frame), &mut context);
-    message.map(Some).context("the router's message")
+    message.map(Some).context("parsing the router's message")
 }
 
-/// A message as it is sent.
-pub(super) fn bytes(message: &BgpMessage) -> anyhow::Result<Vec<u8>> {
+/// Encodes a BGP message in wire format.
+pub(super) fn encode_message(message: &BgpMessage) -> anyhow::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     message.write(&mut bytes)?;
     Ok(bytes)
 }
 
-/// What a node says of itself.
-pub(super) fn open(router: &Router, id: Ipv4Addr, ipv6: bool) -> BgpMessage {
-    let families = match (router.one_family, ipv6) {
+/// Builds this node's OPEN message, with its capabilities, for a session with `peer`.
+pub(super) fn build_open(peer: &BgpPeerConfig, router_id: Ipv4Addr, ipv6: bool) -> BgpMessage {
+    let families = match (peer.session_family_only, ipv6) {
         (true, false) => vec![AddressType::Ipv4Unicast],
         (true, true) => vec![AddressType::Ipv6Unicast],
         (false, _) => vec![AddressType::Ipv4Unicast, AddressType::Ipv6Unicast],
     };
     let mut capabilities = vec![
-        BgpCapability::FourOctetAs(FourOctetAsCapability::new(router.local_asn)),
+        BgpCapability::FourOctetAs(FourOctetAsCapability::new(peer.local_asn)),
         BgpCapability::RouteRefresh,
     ];
     capabilities.extend(families.iter().map(|family| {
         BgpCapability::MultiProtocolExtensions(MultiProtocolExtensionsCapability::new(*family))
     }));
-    if router.interface.is_some() {
-        // RFC 8950: routes of IPv4 lead to this node's link-local address.
-        let by_v6 = ExtendedNextHopEncoding::new(AddressType::Ipv4Unicast, AddressFamily::IPv6);
+    if peer.interface.is_some() {
+        // RFC 8950: advertise IPv4 routes with this node's IPv6 link-local address as the next hop.
+        let ipv6_next_hop =
+            ExtendedNextHopEncoding::new(AddressType::Ipv4Unicast, AddressFamily::IPv6);
         capabilities.push(BgpCapability::ExtendedNextHopEncoding(
-            ExtendedNextHopEncodingCapability::new([by_v6]),
+            ExtendedNextHopEncodingCapability::new([ipv6_next_hop]),
         ));
     }
-    if router.restarts_gracefully {
-        // The kernel goes on balancing meanwhile.
-        let kept = families
+    if peer.graceful_restart {
+        // Set the Forwarding State bit, because the kernel program keeps forwarding while the agent
+        // restarts.
+        let preserved = families
             .iter()
             .map(|family| GracefulRestartAddressFamily::new(true, *family));
-        let kept: Vec<_> = kept.collect();
+        let preserved: Vec<_> = preserved.collect();
         capabilities.push(BgpCapability::GracefulRestartCapability(
-            GracefulRestartCapability::new(true, false, RESTART, kept),
+            GracefulRestartCapability::new(true, false, GRACEFUL_RESTART_SECS, preserved),
         ));
     }
-    let hold = u16::try_from(router.hold_time.as_secs()).unwrap_or(u16::MAX);
-    let asn = u16::try_from(router.local_asn).unwrap_or(TRANS);
+    let hold = u16::try_from(peer.hold_time.as_secs()).unwrap_or(u16::MAX);
+    let asn = u16::try_from(peer.local_asn).unwrap_or(AS_TRANS);
     let parameters = [BgpOpenMessageParameter::new_capabilities(capabilities)];
-    BgpMessage::Open(BgpOpenMessage::new(asn, hold, id, parameters))
+    BgpMessage::Open(BgpOpenMessage::new(asn, hold, router_id, parameters))
 }
 
-/// The end of what is told after a session has begun (RFC 4724): routes of before are over.
-pub(super) fn end_of_routes(terms: &Terms) -> anyhow::Result<Vec<BgpMessage>> {
+/// Builds the End-of-RIB markers (RFC 4724) that follow the initial routes. They make the peer
+/// delete stale routes from an earlier session.
+pub(super) fn build_end_of_rib(params: &SessionParams) -> anyhow::Result<Vec<BgpMessage>> {
     let mut messages = Vec::new();
-    if terms.next_hops[0].is_some() {
-        messages.push(update([], [], []));
+    if params.next_hops[0].is_some() {
+        messages.push(update_message([], [], []));
     }
-    if terms.next_hops[1].is_some() {
+    if params.next_hops[1].is_some() {
         let nlri = Box::new([]);
-        let none = PathAttributeValue::MpUnreach(MpUnreach::Ipv6Unicast { nlri });
-        messages.push(update([], [attribute(none)?], []));
+        let empty_unreach = PathAttributeValue::MpUnreach(MpUnreach::Ipv6Unicast { nlri });
+        messages.push(update_message([], [path_attribute(empty_unreach)?], []));
     }
     Ok(messages)
 }
 
-/// What makes a router that knows `told` know `wanted`.
-pub(super) fn updates(
-    told: &BTreeMap<IpNet, RouteAttributes>,
-    wanted: &BTreeMap<IpNet, RouteAttributes>,
-    terms: &Terms,
+/// Builds the UPDATE messages that change the peer's routes from `advertised` to `desired`.
+pub(super) fn build_updates(
+    advertised: &BTreeMap<IpNet, RouteAttributes>,
+    desired: &BTreeMap<IpNet, RouteAttributes>,
+    params: &SessionParams,
 ) -> anyhow::Result<Vec<BgpMessage>> {
     let mut messages = Vec::new();
-    let gone = told.keys().filter(|it| !wanted.contains_key(it));
-    let (v4, v6) = by_family(gone);
-    for nets in v4.chunks(AT_ONCE) {
-        messages.push(update(nlri_v4(nets)?, [], []));
+    let withdrawn = advertised.keys().filter(|net| !desired.contains_key(net));
+    let (v4, v6) = split_by_family(withdrawn);
+    for nets in v4.chunks(MAX_PREFIXES_PER_UPDATE) {
+        messages.push(update_message(nlri_v4(nets)?, [], []));
     }
-    for nets in v6.chunks(AT_ONCE) {
+    for nets in v6.chunks(MAX_PREFIXES_PER_UPDATE) {
         let nlri = nlri_v6(nets)?.into();
-        let gone = PathAttributeValue::MpUnreach(MpUnreach::Ipv6Unicast { nlri });
-        messages.push(update([], [attribute(gone)?], []));
+        let unreach = PathAttributeValue::MpUnreach(MpUnreach::Ipv6Unicast { nlri });
+        messages.push(update_message([], [path_attribute(unreach)?], []));
     }
-    let mut news: BTreeMap<&RouteAttributes, Vec<&IpNet>> = BTreeMap::new();
-    for (net, attributes) in wanted.iter().filter(|(net, it)| told.get(net) != Some(*it)) {
-        news.entry(attributes).or_default().push(net);
+    let mut changed_routes: BTreeMap<&RouteAttributes, Vec<&IpNet>> = BTreeMap::new();
+    for (net, attributes) in desired
+        .iter()
+        .filter(|(net, attributes)| advertised.get(net) != Some(*attributes))
+    {
+        changed_routes.entry(attributes).or_default().push(net);
     }
-    for (attributes, nets) in news {
-        let common = common(attributes, terms)?;
-        let (v4, v6) = by_family(nets.into_iter());
-        if let Some(next_hop) = terms.next_hops[0] {
-            for nets in v4.chunks(AT_ONCE) {
-                let (mut all, nlri) = (common.clone(), nlri_v4(nets)?);
+    for (attributes, nets) in changed_routes {
+        let common = common_path_attributes(attributes, params)?;
+        let (v4, v6) = split_by_family(nets.into_iter());
+        if let Some(next_hop) = params.next_hops[0] {
+            for nets in v4.chunks(MAX_PREFIXES_PER_UPDATE) {
+                let (mut path_attributes, nlri) = (common.clone(), nlri_v4(nets)?);
                 if let IpAddr::V4(next_hop) = next_hop {
                     let next_hop = PathAttributeValue::NextHop(NextHop::new(next_hop));
-                    all.push(attribute(next_hop)?);
-                    messages.push(update([], all, nlri));
+                    path_attributes.push(path_attribute(next_hop)?);
+                    messages.push(update_message([], path_attributes, nlri));
                 } else {
                     let reach = MpReach::Ipv4Unicast {
                         next_hop,
                         next_hop_local: None,
                         nlri: nlri.into(),
                     };
-                    all.push(attribute(PathAttributeValue::MpReach(reach))?);
-                    messages.push(update([], all, []));
+                    path_attributes.push(path_attribute(PathAttributeValue::MpReach(reach))?);
+                    messages.push(update_message([], path_attributes, []));
                 }
             }
         }
-        if let Some(IpAddr::V6(next_hop_global)) = terms.next_hops[1] {
-            for nets in v6.chunks(AT_ONCE) {
-                let mut all = common.clone();
+        if let Some(IpAddr::V6(next_hop_global)) = params.next_hops[1] {
+            for nets in v6.chunks(MAX_PREFIXES_PER_UPDATE) {
+                let mut path_attributes = common.clone();
                 let reach = MpReach::Ipv6Unicast {
                     next_hop_global,
                     next_hop_local: None,
                     nlri: nlri_v6(nets)?.into(),
                 };
-                all.push(attribute(PathAttributeValue::MpReach(reach))?);
-                messages.push(update([], all, []));
+                path_attributes.push(path_attribute(PathAttributeValue::MpReach(reach))?);
+                messages.push(update_message([], path_attributes, []));
             }
         }
     }
     Ok(messages)
 }
 
-/// The attributes that routes of both families have.
-fn common(attributes: &RouteAttributes, terms: &Terms) -> anyhow::Result<Vec<PathAttribute>> {
-    let asns = match terms.internal {
+/// Builds the path attributes that IPv4 and IPv6 routes share: ORIGIN, AS_PATH, LOCAL_PREF and
+/// communities.
+fn common_path_attributes(
+    attributes: &RouteAttributes,
+    params: &SessionParams,
+) -> anyhow::Result<Vec<PathAttribute>> {
+    let asns = match params.is_ibgp {
         true => Vec::new(),
-        false => vec![terms.local_asn; 1 + usize::from(attributes.prepends)],
+        false => vec![params.local_asn; 1 + usize::from(attributes.as_path_prepends)],
     };
     let sequence = AsPathSegmentType::AsSequence;
-    let path = match (&asns[..], terms.four_octets) {
+    let path = match (&asns[..], params.four_octet_asn) {
         ([], true) => AsPath::as4_path_segments([]),
         ([], false) => AsPath::as2_path_segments([]),
         (path, true) => AsPath::as4_path_segments([As4PathSegment::new(sequence, path)]),
         (path, false) => {
-            let short = path.iter().map(|it| u16::try_from(*it).unwrap_or(TRANS));
-            let short: Vec<u16> = short.collect();
-            AsPath::as2_path_segments([As2PathSegment::new(sequence, short)])
+            let two_octet_asns = path
+                .iter()
+                .map(|asn| u16::try_from(*asn).unwrap_or(AS_TRANS));
+            let two_octet_asns: Vec<u16> = two_octet_asns.collect();
+            AsPath::as2_path_segments([As2PathSegment::new(sequence, two_octet_asns)])
         }
     };
     let mut values = vec![
         PathAttributeValue::Origin(Origin::IGP),
         PathAttributeValue::AsPath(path),
     ];
-    if !terms.internal && !terms.four_octets && terms.local_asn > u16::MAX.into() {
-        let whole = As4PathSegment::new(sequence, asns);
-        values.push(PathAttributeValue::As4Path(As4Path::new([whole])));
+    if !params.is_ibgp && !params.four_octet_asn && params.local_asn > u16::MAX.into() {
+        let full_path = As4PathSegment::new(sequence, asns);
+        values.push(PathAttributeValue::As4Path(As4Path::new([full_path])));
     }
-    if terms.internal {
-        let preference = attributes.local_pref.unwrap_or(LOCAL_PREF);
+    if params.is_ibgp {
+        let preference = attributes.local_pref.unwrap_or(DEFAULT_LOCAL_PREF);
         values.push(PathAttributeValue::LocalPreference(LocalPreference::new(
             preference,
         )));
@@ -239,8 +256,8 @@ fn common(attributes: &RouteAttributes, terms: &Terms) -> anyhow::Result<Vec<Pat
     let (mut standard, mut large) = (Vec::new(), Vec::new());
     for community in &attributes.communities {
         match *community {
-            RouteCommunity::Standard(value) => standard.push(Community::new(value)),
-            RouteCommunity::Large([a, b, c]) => large.push(LargeCommunity::new(a, b, c)),
+            BgpCommunity::Standard(value) => standard.push(Community::new(value)),
+            BgpCommunity::Large([a, b, c]) => large.push(LargeCommunity::new(a, b, c)),
         }
     }
     if !standard.is_empty() {
@@ -250,10 +267,10 @@ fn common(attributes: &RouteAttributes, terms: &Terms) -> anyhow::Result<Vec<Pat
         let large = LargeCommunities::new(large);
         values.push(PathAttributeValue::LargeCommunities(large));
     }
-    values.into_iter().map(attribute).collect()
+    values.into_iter().map(path_attribute).collect()
 }
 
-fn update(
+fn update_message(
     withdrawn: impl Into<Box<[Ipv4UnicastAddress]>>,
     attributes: impl Into<Box<[PathAttribute]>>,
     nets: impl Into<Box<[Ipv4UnicastAddress]>>,
@@ -261,24 +278,24 @@ fn update(
     BgpMessage::Update(BgpUpdateMessage::new(withdrawn, attributes, nets))
 }
 
-/// An attribute with the flags that its kind has.
-fn attribute(value: PathAttributeValue) -> anyhow::Result<PathAttribute> {
+/// Wraps a value in a path attribute, with the flags that its type requires.
+fn path_attribute(value: PathAttributeValue) -> anyhow::Result<PathAttribute> {
     let optional = value.can_be_optional().unwrap_or(true);
     let transitive = value.can_be_transitive().unwrap_or(true);
-    let long = matches!(
+    let extended_length = matches!(
         value,
         PathAttributeValue::MpReach(_)
             | PathAttributeValue::MpUnreach(_)
             | PathAttributeValue::Communities(_)
             | PathAttributeValue::LargeCommunities(_)
     );
-    match PathAttribute::from(optional, transitive, false, long, value) {
+    match PathAttribute::from(optional, transitive, false, extended_length, value) {
         Ok(attribute) => Ok(attribute),
-        Err((value, _)) => bail!("an attribute cannot be told: {value:?}"),
+        Err((value, _)) => bail!("a path attribute cannot be encoded: {value:?}"),
     }
 }
 
-fn by_family<'a>(nets: impl Iterator<Item = &'a IpNet>) -> (Vec<Ipv4Net>, Vec<Ipv6Net>) {
+fn split_by_family<'a>(nets: impl Iterator<Item = &'a IpNet>) -> (Vec<Ipv4Net>, Vec<Ipv6Net>) {
     let (mut v4, mut v6) = (Vec::new(), Vec::new());
     for net in nets {
         match net {
@@ -291,7 +308,9 @@ fn by_family<'a>(nets: impl Iterator<Item = &'a IpNet>) -> (Vec<Ipv4Net>, Vec<Ip
 
 fn nlri_v4(nets: &[Ipv4Net]) -> anyhow::Result<Vec<Ipv4UnicastAddress>> {
     let nlri = nets.iter().map(|net| {
-        let unicast = Ipv4Unicast::from_net(*net).ok().context("a network")?;
+        let unicast = Ipv4Unicast::from_net(*net)
+            .ok()
+            .context("invalid IPv4 unicast prefix")?;
         Ok(Ipv4UnicastAddress::new_no_path_id(unicast))
     });
     nlri.collect()
@@ -299,7 +318,9 @@ fn nlri_v4(nets: &[Ipv4Net]) -> anyhow::Result<Vec<Ipv4UnicastAddress>> {
 
 fn nlri_v6(nets: &[Ipv6Net]) -> anyhow::Result<Vec<Ipv6UnicastAddress>> {
     let nlri = nets.iter().map(|net| {
-        let unicast = Ipv6Unicast::from_net(*net).ok().context("a network")?;
+        let unicast = Ipv6Unicast::from_net(*net)
+            .ok()
+            .context("invalid IPv6 unicast prefix")?;
         Ok(Ipv6UnicastAddress::new(None, unicast))
     });
     nlri.collect()

@@ -1,8 +1,9 @@
-//! Speaks BGP (RFC 4271) to routers: each learns which addresses this node serves, and nothing that a
-//! router says of its own routes counts. A session has a task; what it is to tell comes by a channel.
+//! A BGP speaker (RFC 4271) that advertises the VIPs that this node serves. Routes received from
+//! peers are ignored. Each session runs in its own task and gets its routes through a channel.
 //!
-//! Messages are `netgauze-bgp-pkt`'s. The speaker of the same project hears routes but has no way to
-//! tell any from outside, so the few states of an active session are here.
+//! Messages are encoded and parsed by `netgauze-bgp-pkt`. That project's speaker can receive routes
+//! but has no API to advertise them, so this module implements the few states that an actively
+//! opened session needs.
 
 pub mod bfd;
 mod counters;
@@ -19,195 +20,206 @@ use std::{
 };
 
 use ipnet::IpNet;
-use lb_model::{RouteAttributes, Router};
+use lb_model::{BgpPeerConfig, RouteAttributes};
 use serde::{Deserialize, Serialize};
 use tokio::{sync::watch, task::JoinHandle, time::timeout};
 
-use self::bfd::{DetectionStatus, Detector};
+use self::bfd::{BfdMonitor, BfdStatus};
 pub use self::counters::MessageCounts;
 
-/// How long sessions may take to end.
-const FAREWELL: Duration = Duration::from_secs(1);
+/// Maximum time to wait for a session to shut down.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What a router is to be told.
+/// The routes to advertise to one BGP peer, and the local addresses that the session needs to
+/// advertise them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Orders {
-    /// The networks, and what is told beside each.
+pub struct RouteExport {
+    /// The prefixes to advertise, each with its path attributes.
     pub routes: BTreeMap<IpNet, RouteAttributes>,
-    /// What this node calls itself, unless the router's configuration says it.
-    pub id: Option<Ipv4Addr>,
-    /// Where this node is reached in the router's VRF, by the index of the interface; none where this
-    /// node has no such VRF.
-    pub addresses: Option<Vec<(u32, IpAddr)>>,
+    /// This node's BGP identifier, used unless the peer's configuration sets one.
+    pub default_router_id: Option<Ipv4Addr>,
+    /// This node's addresses in the peer's VRF, each with its interface index. They are the
+    /// candidate next hops. `None` if the node has no such VRF.
+    pub local_addresses: Option<Vec<(u32, IpAddr)>>,
 }
 
-/// How a session stands.
+/// The status of one BGP session, as shown by `naru bgp`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionStatus {
-    /// The router's name.
+    /// The name of the BGP peer.
     pub name: String,
-    /// Where it listens, or the interface that it is found by.
+    /// The peer's address and port, or the interface name for an unnumbered peer.
     pub address: String,
-    /// The VRF that it is reached by; none: the main one.
+    /// The VRF through which the peer is reached. `None` means the default VRF.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vrf: Option<String>,
-    /// Whether routes are exchanged.
+    /// Whether the session is in the Established state.
     pub established: bool,
-    /// For how many seconds it has been so.
-    pub since: u64,
-    /// How many routes it has from this node.
-    pub routes: usize,
-    /// Why the last session ended, or none could begin.
+    /// Seconds since the session last came up or went down.
+    #[serde(rename = "since")]
+    pub state_age_secs: u64,
+    /// Number of routes currently advertised to the peer.
+    #[serde(rename = "routes")]
+    pub advertised_routes: usize,
+    /// The reason why the last session ended or could not be established.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
-    /// What both sides have sent.
+    /// Counters of the BGP messages sent and received.
     #[serde(default)]
     pub messages: MessageCounts,
-    /// How it stands with BFD; none where it is not wanted.
+    /// The status of the BFD session. `None` if BFD is not configured for the peer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub bfd: Option<DetectionStatus>,
+    pub bfd: Option<BfdStatus>,
 }
 
-/// The sessions of this node.
+/// Manages all BGP sessions of this node.
 #[derive(Debug, Default)]
 pub struct Speaker {
-    detector: Detector,
-    sessions: BTreeMap<String, Session>,
+    bfd_monitor: BfdMonitor,
+    sessions: BTreeMap<String, SessionTask>,
 }
 
 #[derive(Debug)]
-struct Session {
-    router: Router,
-    orders: watch::Sender<Orders>,
-    state: Arc<Mutex<State>>,
+struct SessionTask {
+    peer: BgpPeerConfig,
+    export: watch::Sender<RouteExport>,
+    state: Arc<Mutex<SessionState>>,
     task: JoinHandle<()>,
 }
 
-/// What a session's task tells of it.
+/// The state that a session's task shares with the speaker for status reports.
 #[derive(Debug)]
-struct State {
+struct SessionState {
     established: bool,
-    since: Instant,
-    routes: usize,
+    changed_at: Instant,
+    advertised_routes: usize,
     error: Option<String>,
     messages: MessageCounts,
-    bfd: bfd::Record,
+    bfd: bfd::SharedStatus,
 }
 
 impl Speaker {
-    /// Speaks to these routers from now on, and tells each what it is to know.
-    pub fn follow(&mut self, wanted: BTreeMap<String, (Router, Orders)>) {
-        let is_wanted = |name: &String, it: &mut Session| {
-            wanted
+    /// Starts, restarts and stops sessions to match the `desired` peers, and passes each session
+    /// the routes to advertise.
+    pub fn sync_sessions(&mut self, desired: BTreeMap<String, (BgpPeerConfig, RouteExport)>) {
+        let is_unchanged = |name: &String, session: &mut SessionTask| {
+            desired
                 .get(name)
-                .is_some_and(|(router, _)| *router == it.router)
+                .is_some_and(|(peer, _)| *peer == session.peer)
         };
-        let mut ended: BTreeMap<String, Session> = BTreeMap::new();
+        let mut obsolete: BTreeMap<String, SessionTask> = BTreeMap::new();
         for (name, session) in std::mem::take(&mut self.sessions) {
             let mut session = session;
-            match is_wanted(&name, &mut session) {
+            match is_unchanged(&name, &mut session) {
                 true => self.sessions.insert(name, session),
-                false => ended.insert(name, session),
+                false => obsolete.insert(name, session),
             };
         }
-        for (name, (router, orders)) in wanted {
+        for (name, (peer, export)) in desired {
             if let Some(session) = self.sessions.get(&name) {
-                session.orders.send_if_modified(|before| {
-                    let differs = *before != orders;
-                    if differs {
-                        *before = orders;
+                session.export.send_if_modified(|current| {
+                    let changed = *current != export;
+                    if changed {
+                        *current = export;
                     }
-                    differs
+                    changed
                 });
                 continue;
             }
-            // Two sessions at a time would be refused.
-            let before = ended.remove(&name).map(Session::end);
-            self.sessions
-                .insert(name, Session::begin(router, orders, before, &self.detector));
+            // Let the old session end first, because the peer would refuse a second one.
+            let previous_task = obsolete.remove(&name).map(SessionTask::shut_down);
+            self.sessions.insert(
+                name,
+                SessionTask::spawn(peer, export, previous_task, &self.bfd_monitor),
+            );
         }
-        for session in ended.into_values() {
-            // One that keeps routes over a restart is to forget these.
-            session.orders.send_modify(|it| it.routes.clear());
+        for session in obsolete.into_values() {
+            // Withdraw the routes explicitly, because a peer with graceful restart would otherwise
+            // keep them.
+            session.export.send_modify(|export| export.routes.clear());
         }
     }
 
-    /// Whether there is a session with a router, or one is tried.
-    pub fn speaks_to(&self, name: &str) -> bool {
+    /// Checks whether a session with the named peer is configured, whether or not it is
+    /// established.
+    pub fn has_session(&self, name: &str) -> bool {
         self.sessions.contains_key(name)
     }
 
-    /// How they stand.
+    /// Returns the status of every session.
     pub fn status(&self) -> Vec<SessionStatus> {
-        let all = self.sessions.iter();
-        let status = all.map(|(name, session)| {
-            let state = lock(&session.state);
+        let sessions = self.sessions.iter();
+        let status = sessions.map(|(name, session)| {
+            let state = lock_state(&session.state);
             SessionStatus {
                 name: name.clone(),
-                address: session.router.place(),
-                vrf: session.router.vrf.clone(),
+                address: session.peer.display_address(),
+                vrf: session.peer.vrf.clone(),
                 established: state.established,
-                since: state.since.elapsed().as_secs(),
-                routes: state.routes,
+                state_age_secs: state.changed_at.elapsed().as_secs(),
+                advertised_routes: state.advertised_routes,
                 error: state.error.clone(),
                 messages: state.messages,
-                bfd: session.router.detection.map(|_| {
-                    let record = state.bfd.lock();
-                    *record.unwrap_or_else(PoisonError::into_inner)
+                bfd: session.peer.bfd.map(|_| {
+                    let bfd_status = state.bfd.lock();
+                    *bfd_status.unwrap_or_else(PoisonError::into_inner)
                 }),
             }
         });
         status.collect()
     }
 
-    /// Ends all sessions: routers that keep routes over a restart hear nothing of it.
+    /// Shuts down all sessions. Peers with graceful restart get no NOTIFICATION, so they keep the
+    /// routes.
     pub async fn stop(&mut self) {
         let sessions = std::mem::take(&mut self.sessions).into_values();
-        let ending: Vec<_> = sessions.map(Session::end).collect();
+        let ending: Vec<_> = sessions.map(SessionTask::shut_down).collect();
         for task in ending {
-            // One that hangs ends with the process.
-            let _ = timeout(FAREWELL, task).await;
+            // A task that hangs is abandoned and ends with the process.
+            let _ = timeout(SHUTDOWN_TIMEOUT, task).await;
         }
     }
 }
 
-impl Session {
-    fn begin(
-        router: Router,
-        orders: Orders,
-        before: Option<JoinHandle<()>>,
-        detector: &Detector,
+impl SessionTask {
+    fn spawn(
+        peer: BgpPeerConfig,
+        export: RouteExport,
+        previous_task: Option<JoinHandle<()>>,
+        bfd_monitor: &BfdMonitor,
     ) -> Self {
-        let (sender, receiver) = watch::channel(orders);
-        let state = Arc::new(Mutex::new(State {
+        let (sender, receiver) = watch::channel(export);
+        let state = Arc::new(Mutex::new(SessionState {
             established: false,
-            since: Instant::now(),
-            routes: 0,
+            changed_at: Instant::now(),
+            advertised_routes: 0,
             error: None,
             messages: MessageCounts::default(),
-            bfd: bfd::Record::default(),
+            bfd: bfd::SharedStatus::default(),
         }));
-        let (to, told, detector) = (router.clone(), Arc::clone(&state), detector.clone());
+        let (task_peer, task_state, bfd_monitor) =
+            (peer.clone(), Arc::clone(&state), bfd_monitor.clone());
         let task = tokio::spawn(async move {
-            if let Some(before) = before {
-                let _ = timeout(FAREWELL, before).await;
+            if let Some(previous_task) = previous_task {
+                let _ = timeout(SHUTDOWN_TIMEOUT, previous_task).await;
             }
-            session::run(&to, receiver, &told, &detector).await;
+            session::run_with_reconnect(&task_peer, receiver, &task_state, &bfd_monitor).await;
         });
         Self {
-            router,
-            orders: sender,
+            peer,
+            export: sender,
             state,
             task,
         }
     }
 
-    /// Lets the task end: without a sender there are no more orders.
-    fn end(self) -> JoinHandle<()> {
+    /// Drops the route channel's sender, which makes the session shut down. Returns the task to
+    /// wait for.
+    fn shut_down(self) -> JoinHandle<()> {
         self.task
     }
 }
 
-fn lock(state: &Mutex<State>) -> std::sync::MutexGuard<'_, State> {
+fn lock_state(state: &Mutex<SessionState>) -> std::sync::MutexGuard<'_, SessionState> {
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }

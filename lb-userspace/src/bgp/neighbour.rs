@@ -1,5 +1,5 @@
-//! Finds the router at the other end of an interface, as FRRouting does: both sides send router
-//! advertisements (RFC 4861), and each takes the other's address from them.
+//! Peer discovery for unnumbered BGP, compatible with FRRouting. Both sides send IPv6 router
+//! advertisements (RFC 4861) and learn each other's link-local address from them.
 
 use std::{
     io,
@@ -14,26 +14,28 @@ use tokio::{
     time::{Instant, timeout, timeout_at},
 };
 
-/// How long the router may take: FRRouting advertises itself every ten seconds, and when asked.
-const PATIENCE: Duration = Duration::from_secs(15);
-/// How often it is asked.
-const PAUSE: Duration = Duration::from_secs(3);
+/// Time to wait for a router advertisement. FRRouting sends one every ten seconds, and in reply to
+/// a solicitation.
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(15);
+/// Interval between router solicitations.
+const SOLICITATION_INTERVAL: Duration = Duration::from_secs(3);
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 const ALL_ROUTERS: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 2);
-const SOLICITATION: [u8; 8] = [133, 0, 0, 0, 0, 0, 0, 0];
-/// Its lifetime is 0: no host is to take this node for its router.
-const ADVERTISEMENT: [u8; 16] = [134, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
-/// What has passed no router has it still.
-const HOPS: u32 = 255;
+const ROUTER_SOLICITATION: [u8; 8] = [133, 0, 0, 0, 0, 0, 0, 0];
+/// An ICMPv6 router advertisement with a router lifetime of 0, so that no host uses this node as
+/// its default router.
+const ROUTER_ADVERTISEMENT: [u8; 16] = [134, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+/// Neighbour discovery packets must have hop limit 255 (RFC 4861).
+const ND_HOP_LIMIT: u32 = 255;
 
-/// The router's link-local address.
-pub(super) async fn find(interface: &str) -> anyhow::Result<Ipv6Addr> {
-    let socket = open(interface);
+/// Discovers the link-local address of the router on `interface`.
+pub(super) async fn discover_router(interface: &str) -> anyhow::Result<Ipv6Addr> {
+    let socket = open_icmpv6_socket(interface);
     let socket = socket.with_context(|| {
         format!("this node cannot speak on {interface}; correct spec.interface of the BGPPeer")
     })?;
-    match timeout(PATIENCE, ask(&socket)).await {
-        Ok(found) => found.with_context(|| format!("looking for a router on {interface}")),
+    match timeout(DISCOVERY_TIMEOUT, solicit_router(&socket)).await {
+        Ok(result) => result.with_context(|| format!("looking for a router on {interface}")),
         Err(_) => bail!(
             "no router advertises itself on {interface}; FRRouting does with `neighbor INTERFACE \
              interface remote-as external`"
@@ -41,36 +43,42 @@ pub(super) async fn find(interface: &str) -> anyhow::Result<Ipv6Addr> {
     }
 }
 
-fn open(interface: &str) -> io::Result<UdpSocket> {
+fn open_icmpv6_socket(interface: &str) -> io::Result<UdpSocket> {
     let socket = Socket::new(Domain::IPV6, Type::RAW, Some(Protocol::ICMPV6))?;
     socket.bind_device(Some(interface.as_bytes()))?;
-    socket.set_multicast_hops_v6(HOPS)?;
+    socket.set_multicast_hops_v6(ND_HOP_LIMIT)?;
     socket.set_multicast_loop_v6(false)?;
     socket.set_nonblocking(true)?;
-    // What it sends and receives is ICMP all the same.
+    // tokio has no raw socket type. The socket still sends and receives ICMPv6.
     UdpSocket::from_std(socket.into())
 }
 
-async fn ask(socket: &UdpSocket) -> io::Result<Ipv6Addr> {
+async fn solicit_router(socket: &UdpSocket) -> io::Result<Ipv6Addr> {
     loop {
-        // The router is to know this node before it is asked.
-        socket.send_to(&ADVERTISEMENT, (ALL_NODES, 0)).await?;
-        socket.send_to(&SOLICITATION, (ALL_ROUTERS, 0)).await?;
-        let next = Instant::now() + PAUSE;
-        if let Ok(found) = timeout_at(next, advertised(socket)).await {
-            return found;
+        // Advertise first, so that the router knows this node before it is solicited.
+        socket
+            .send_to(&ROUTER_ADVERTISEMENT, (ALL_NODES, 0))
+            .await?;
+        socket
+            .send_to(&ROUTER_SOLICITATION, (ALL_ROUTERS, 0))
+            .await?;
+        let deadline = Instant::now() + SOLICITATION_INTERVAL;
+        if let Ok(result) = timeout_at(deadline, receive_advertisement(socket)).await {
+            return result;
         }
     }
 }
 
-/// Who advertises itself next.
-async fn advertised(socket: &UdpSocket) -> io::Result<Ipv6Addr> {
-    // The rest of a message is dropped.
-    let mut kind = [0];
+/// Waits for the next router advertisement, and returns its link-local source address.
+async fn receive_advertisement(socket: &UdpSocket) -> io::Result<Ipv6Addr> {
+    // Read only the ICMPv6 type. The rest of the message is discarded.
+    let mut icmp_type = [0];
     loop {
-        let (_, from) = socket.recv_from(&mut kind).await?;
+        let (_, from) = socket.recv_from(&mut icmp_type).await?;
         match from.ip() {
-            IpAddr::V6(ip) if kind[0] == ADVERTISEMENT[0] && ip.is_unicast_link_local() => {
+            IpAddr::V6(ip)
+                if icmp_type[0] == ROUTER_ADVERTISEMENT[0] && ip.is_unicast_link_local() =>
+            {
                 return Ok(ip);
             }
             _ => {}

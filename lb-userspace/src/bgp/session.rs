@@ -1,4 +1,4 @@
-//! One session with a router, again and again.
+//! Runs the BGP session with one peer, and reconnects after each failure.
 
 use std::{
     collections::BTreeMap,
@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context, bail, ensure};
 use futures_util::{Stream, StreamExt, stream};
 use ipnet::IpNet;
-use lb_model::{Asn, Router};
+use lb_model::{BgpPeerConfig, PeerAsn};
 use netgauze_bgp_pkt::{
     BgpMessage,
     notification::{BgpNotificationMessage, CeaseError, OpenMessageError},
@@ -25,360 +25,416 @@ use tokio::{
 };
 
 use super::{
-    Orders, State,
-    bfd::{Detector, Hops, Peer, Watch},
-    lock,
-    message::{self, Terms},
+    RouteExport, SessionState,
+    bfd::{BfdMonitor, BfdPeer, HopMode, SessionHandle},
+    lock_state,
+    message::{self, SessionParams},
     neighbour,
-    tcp_md5::sign,
+    tcp_md5::set_tcp_md5_key,
 };
 
-/// How long a router may take to answer before a session has begun.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// As good as never.
+/// Timeout for connecting to the peer, for the OPEN exchange, and for each write.
+const IO_TIMEOUT: Duration = Duration::from_secs(10);
+/// A duration of about 34 years, used for timers that are disabled.
 const NEVER: Duration = Duration::from_secs(1 << 30);
 
-type Messages<'a> =
+type MessageStream<'a> =
     std::pin::Pin<&'a mut (dyn Stream<Item = anyhow::Result<Option<BgpMessage>>> + Send)>;
 
-/// Speaks to a router until there are no more orders.
-pub(super) async fn run(
-    router: &Router,
-    mut orders: watch::Receiver<Orders>,
-    state: &Mutex<State>,
-    detector: &Detector,
+/// Keeps a session with the peer running, reconnecting after failures, until the `export` channel
+/// is closed.
+pub(super) async fn run_with_reconnect(
+    peer: &BgpPeerConfig,
+    mut export: watch::Receiver<RouteExport>,
+    state: &Mutex<SessionState>,
+    bfd_monitor: &BfdMonitor,
 ) {
     loop {
-        let ended = speak(router, &mut orders, state, detector).await;
-        let Err(error) = ended else { return };
+        let result = run_session(peer, &mut export, state, bfd_monitor).await;
+        let Err(error) = result else { return };
         let text = format!("{error:#}");
         {
-            let mut state = lock(state);
+            let mut state = lock_state(state);
             if state.established || state.error.as_ref() != Some(&text) {
-                tracing::warn!("BGP with {}: {text}", router.place());
+                tracing::warn!("BGP with {}: {text}", peer.display_address());
             }
             if state.established {
-                state.since = Instant::now();
+                state.changed_at = Instant::now();
             }
-            (state.established, state.routes, state.error) = (false, 0, Some(text));
+            (state.established, state.advertised_routes, state.error) = (false, 0, Some(text));
         }
         tokio::select! {
-            () = sleep(router.retry) => {}
-            () = gone(&mut orders) => return,
+            () = sleep(peer.connect_retry) => {}
+            () = wait_for_shutdown(&mut export) => return,
         }
     }
 }
 
-/// Until nobody gives orders any more.
-async fn gone(orders: &mut watch::Receiver<Orders>) {
-    while orders.changed().await.is_ok() {}
+/// Waits until the speaker closes the route channel, which requests a shutdown.
+async fn wait_for_shutdown(export: &mut watch::Receiver<RouteExport>) {
+    while export.changed().await.is_ok() {}
 }
 
-/// Has one session, until there are no more orders.
-async fn speak(
-    router: &Router,
-    orders: &mut watch::Receiver<Orders>,
-    state: &Mutex<State>,
-    detector: &Detector,
+/// Connects to the peer and runs one session. Returns `Ok` after a requested shutdown, and an error
+/// if the session fails.
+async fn run_session(
+    peer: &BgpPeerConfig,
+    export: &mut watch::Receiver<RouteExport>,
+    state: &Mutex<SessionState>,
+    bfd_monitor: &BfdMonitor,
 ) -> anyhow::Result<()> {
-    if let Some(vrf) = &router.vrf {
+    if let Some(vrf) = &peer.vrf {
         ensure!(
-            orders.borrow().addresses.is_some(),
+            export.borrow().local_addresses.is_some(),
             "this node has no VRF {vrf}; add it, or correct the router's vrf"
         );
     }
     let address = tokio::select! {
-        address = locate(router) => address?,
-        () = gone(orders) => return Ok(()),
+        address = resolve_peer_address(peer) => address?,
+        () = wait_for_shutdown(export) => return Ok(()),
     };
     let stream = tokio::select! {
-        stream = timeout(PATIENCE, connect(router, address)) => stream.context("no answer")??,
-        () = gone(orders) => return Ok(()),
+        stream = timeout(IO_TIMEOUT, connect(peer, address)) => stream.context("no answer")??,
+        () = wait_for_shutdown(export) => return Ok(()),
     };
-    let local = stream.local_addr()?.ip();
-    let id = match (router.id, orders.borrow().id, local) {
-        (Some(id), ..) | (None, Some(id), _) | (None, None, IpAddr::V4(id)) => id,
-        _ => bail!("this node has no IPv4 address to call itself by; write spec.routerID"),
+    let local_ip = stream.local_addr()?.ip();
+    let router_id = match (peer.router_id, export.borrow().default_router_id, local_ip) {
+        (Some(router_id), ..)
+        | (None, Some(router_id), _)
+        | (None, None, IpAddr::V4(router_id)) => router_id,
+        _ => bail!("this node has no IPv4 address to use as its router ID; set spec.routerID"),
     };
-    let (reading, writing) = stream.into_split();
-    let mut writing = Writing { writing, state };
-    let messages = stream::unfold((reading, state), next);
+    let (reader, writer) = stream.into_split();
+    let mut writer = MessageWriter {
+        stream: writer,
+        state,
+    };
+    let messages = stream::unfold((reader, state), read_and_count_message);
     tokio::pin!(messages);
-    let mut messages: Messages<'_> = messages;
-    let opened = timeout(
-        PATIENCE,
-        greet(router, id, local, &mut messages, &mut writing),
+    let mut messages: MessageStream<'_> = messages;
+    let handshake = timeout(
+        IO_TIMEOUT,
+        exchange_open(peer, router_id, local_ip, &mut messages, &mut writer),
     );
     let open = tokio::select! {
-        open = opened => open.context("the router does not open the session")??,
-        () = gone(orders) => return Ok(()),
+        open = handshake => open.context("the router does not open the session")??,
+        () = wait_for_shutdown(export) => return Ok(()),
     };
-    // Of either side nothing means for ever.
-    let hold = router.hold_time.as_secs().min(open.hold_time().into());
-    let hold = Duration::from_secs(hold);
-    let third = (hold / 3).max(Duration::from_secs(1));
-    let alive = router.keepalive.map_or(third, |it| it.min(third));
-    let mut alive = interval(if hold.is_zero() { NEVER } else { alive });
-    let patience = if hold.is_zero() { NEVER } else { hold };
-    let mut watch = detection(router, address.ip(), local, detector, state)?;
-    let mut heard = tokio::time::Instant::now();
-    let mut told = BTreeMap::new();
-    let mut former: Option<Terms> = None;
+    // The negotiated hold time is the smaller of the two. Zero disables the hold timer and
+    // keepalives.
+    let hold_time = peer.hold_time.as_secs().min(open.hold_time().into());
+    let hold_time = Duration::from_secs(hold_time);
+    let max_keepalive = (hold_time / 3).max(Duration::from_secs(1));
+    let keepalive_interval = peer
+        .keepalive
+        .map_or(max_keepalive, |interval| interval.min(max_keepalive));
+    let mut keepalive_timer = interval(if hold_time.is_zero() {
+        NEVER
+    } else {
+        keepalive_interval
+    });
+    let hold_timeout = if hold_time.is_zero() {
+        NEVER
+    } else {
+        hold_time
+    };
+    let mut bfd_session = start_bfd_session(peer, address.ip(), local_ip, bfd_monitor, state)?;
+    let mut last_received = tokio::time::Instant::now();
+    let mut advertised = BTreeMap::new();
+    let mut previous_params: Option<SessionParams> = None;
     {
-        let mut state = lock(state);
-        (state.established, state.since, state.error) = (true, Instant::now(), None);
+        let mut state = lock_state(state);
+        (state.established, state.changed_at, state.error) = (true, Instant::now(), None);
     }
-    tracing::info!("BGP with {} is established", router.place());
+    tracing::info!("BGP with {} is established", peer.display_address());
     loop {
-        let (wanted, terms) = {
-            let orders = orders.borrow_and_update();
-            let terms = terms(router, &open, local, &orders);
-            let leads = |net: &IpNet| terms.next_hop(net).is_some();
-            let wanted = orders.routes.iter().filter(|(net, _)| leads(net));
-            let wanted = wanted.map(|(net, it)| (*net, it.clone()));
-            (wanted.collect::<BTreeMap<_, _>>(), terms)
+        let (desired, params) = {
+            let export = export.borrow_and_update();
+            let params = negotiate_params(peer, &open, local_ip, &export);
+            let has_next_hop = |net: &IpNet| params.next_hop(net).is_some();
+            let desired = export.routes.iter().filter(|(net, _)| has_next_hop(net));
+            let desired = desired.map(|(net, attributes)| (*net, attributes.clone()));
+            (desired.collect::<BTreeMap<_, _>>(), params)
         };
-        if let Some(former) = &former {
-            // What leads elsewhere now is told anew.
-            told.retain(|net, _| {
-                let now = terms.next_hop(net);
-                now.is_none() || now == former.next_hop(net)
+        if let Some(previous_params) = &previous_params {
+            // Forget the routes whose next hop has changed, so that they are advertised again.
+            advertised.retain(|net, _| {
+                let next_hop = params.next_hop(net);
+                next_hop.is_none() || next_hop == previous_params.next_hop(net)
             });
         }
-        for update in message::updates(&told, &wanted, &terms)? {
-            writing.send(&update).await?;
+        for update in message::build_updates(&advertised, &desired, &params)? {
+            writer.send(&update).await?;
         }
-        told = wanted;
-        lock(state).routes = told.len();
-        if former.is_none() {
-            for end in message::end_of_routes(&terms)? {
-                writing.send(&end).await?;
+        advertised = desired;
+        lock_state(state).advertised_routes = advertised.len();
+        if previous_params.is_none() {
+            for end_of_rib in message::build_end_of_rib(&params)? {
+                writer.send(&end_of_rib).await?;
             }
         }
-        former = Some(terms);
+        previous_params = Some(params);
         loop {
             tokio::select! {
-                changed = orders.changed() => match changed {
+                changed = export.changed() => match changed {
                     Ok(()) => break,
-                    Err(_) => return farewell(router, &mut writing).await,
+                    Err(_) => return close_session(peer, &mut writer).await,
                 },
                 message = messages.next() => {
-                    heard = tokio::time::Instant::now();
+                    last_received = tokio::time::Instant::now();
                     match message.context("the router closed the connection")?? {
-                        Some(BgpMessage::Notification(why)) => bail!("{}", said(&why)),
-                        // It wants to hear everything once more.
+                        Some(BgpMessage::Notification(notification)) => bail!("{}", describe_notification(&notification)),
+                        // The peer requests all routes again (RFC 2918).
                         Some(BgpMessage::RouteRefresh(_)) => {
-                            for update in message::updates(&BTreeMap::new(), &told, &terms)? {
-                                writing.send(&update).await?;
+                            for update in message::build_updates(&BTreeMap::new(), &advertised, &params)? {
+                                writer.send(&update).await?;
                             }
                         }
                         _ => {}
                     }
                 }
-                () = lost(&mut watch) => bail!("BFD hears nothing of the router any more"),
-                _ = alive.tick() => writing.send(&BgpMessage::KeepAlive).await?,
-                () = sleep_until(heard + patience) => {
-                    bail!("the router has been silent for {patience:?}");
+                () = wait_for_bfd_failure(&mut bfd_session) => bail!("the BFD session with the router went down"),
+                _ = keepalive_timer.tick() => writer.send(&BgpMessage::KeepAlive).await?,
+                () = sleep_until(last_received + hold_timeout) => {
+                    bail!("the hold timer expired: no message from the router for {hold_timeout:?}");
                 }
             }
         }
     }
 }
 
-async fn next<R: AsyncRead + Unpin>(
-    (mut reading, state): (R, &Mutex<State>),
-) -> Option<(anyhow::Result<Option<BgpMessage>>, (R, &Mutex<State>))> {
-    let message = message::read(&mut reading).await;
+async fn read_and_count_message<R: AsyncRead + Unpin>(
+    (mut reader, state): (R, &Mutex<SessionState>),
+) -> Option<(
+    anyhow::Result<Option<BgpMessage>>,
+    (R, &Mutex<SessionState>),
+)> {
+    let message = message::read_message(&mut reader).await;
     if let Ok(message) = &message {
-        lock(state).messages.received.count(message.as_ref());
+        lock_state(state)
+            .messages
+            .received
+            .count_message(message.as_ref());
     }
-    Some((message, (reading, state)))
+    Some((message, (reader, state)))
 }
 
-/// What is said goes by this.
-struct Writing<'a> {
-    writing: OwnedWriteHalf,
-    state: &'a Mutex<State>,
+/// The write half of a session's TCP connection, which counts the messages it sends.
+struct MessageWriter<'a> {
+    stream: OwnedWriteHalf,
+    state: &'a Mutex<SessionState>,
 }
 
-impl Writing<'_> {
+impl MessageWriter<'_> {
     async fn send(&mut self, message: &BgpMessage) -> anyhow::Result<()> {
-        let bytes = message::bytes(message)?;
-        let sent = timeout(PATIENCE, self.writing.write_all(&bytes));
-        sent.await.context("the router takes nothing")??;
-        lock(self.state).messages.sent.count(Some(message));
+        let bytes = message::encode_message(message)?;
+        let sent = timeout(IO_TIMEOUT, self.stream.write_all(&bytes));
+        sent.await.context("sending to the router timed out")??;
+        lock_state(self.state)
+            .messages
+            .sent
+            .count_message(Some(message));
         Ok(())
     }
 }
 
-/// Looks whether the router is there, where that is wanted.
-fn detection(
-    router: &Router,
+/// Starts a BFD session with the peer, if BFD is configured for it.
+fn start_bfd_session(
+    peer: &BgpPeerConfig,
     address: IpAddr,
-    local: IpAddr,
-    detector: &Detector,
-    state: &Mutex<State>,
-) -> anyhow::Result<Option<Watch>> {
-    let hops = match router.multihop {
-        true => Hops::Several,
-        false => Hops::One,
+    local_ip: IpAddr,
+    bfd_monitor: &BfdMonitor,
+    state: &Mutex<SessionState>,
+) -> anyhow::Result<Option<SessionHandle>> {
+    let hop_mode = match peer.multihop {
+        true => HopMode::Multihop,
+        false => HopMode::SingleHop,
     };
-    let peer = Peer {
-        device: router.device().cloned(),
+    let bfd_peer = BfdPeer {
+        device: peer.bind_device().cloned(),
         ip: address,
     };
-    let watch = router.detection.map(|terms| {
-        let record = Arc::clone(&lock(state).bfd);
-        let watch = detector.watch(peer, local, hops, terms, &record);
-        watch.context("BFD")
+    let bfd_session = peer.bfd.map(|profile| {
+        let status = Arc::clone(&lock_state(state).bfd);
+        let bfd_session = bfd_monitor.start_session(bfd_peer, local_ip, hop_mode, profile, &status);
+        bfd_session.context("BFD")
     });
-    watch.transpose()
+    bfd_session.transpose()
 }
 
-async fn lost(watch: &mut Option<Watch>) {
-    match watch {
-        Some(watch) => watch.lost().await,
+async fn wait_for_bfd_failure(bfd_session: &mut Option<SessionHandle>) {
+    match bfd_session {
+        Some(bfd_session) => bfd_session.wait_for_failure().await,
         None => std::future::pending().await,
     }
 }
 
-/// Where the router listens.
-async fn locate(router: &Router) -> anyhow::Result<SocketAddr> {
-    let port = router.address.port();
-    match &router.interface {
-        Some(interface) => Ok((neighbour::find(interface).await?, port).into()),
-        None => Ok(router.address),
+/// Returns the peer's socket address. The address of an unnumbered peer is discovered on its
+/// interface.
+async fn resolve_peer_address(peer: &BgpPeerConfig) -> anyhow::Result<SocketAddr> {
+    let port = peer.address.port();
+    match &peer.interface {
+        Some(interface) => Ok((neighbour::discover_router(interface).await?, port).into()),
+        None => Ok(peer.address),
     }
 }
 
-async fn connect(router: &Router, peer: SocketAddr) -> anyhow::Result<TcpStream> {
-    let socket = match peer.is_ipv4() {
+async fn connect(peer: &BgpPeerConfig, address: SocketAddr) -> anyhow::Result<TcpStream> {
+    let socket = match address.is_ipv4() {
         true => TcpSocket::new_v4(),
         false => TcpSocket::new_v6(),
     }?;
-    if let Some(device) = router.device() {
+    if let Some(device) = peer.bind_device() {
         let bound = socket.bind_device(Some(device.as_bytes()));
-        bound.with_context(|| format!("this node cannot speak by {device}"))?;
+        bound.with_context(|| format!("cannot bind to the device {device}"))?;
     }
-    if let Some(source) = router.source {
+    if let Some(source) = peer.source_address {
         let bound = socket.bind(SocketAddr::new(source, 0));
-        bound.with_context(|| format!("this node cannot speak from {source}"))?;
+        bound.with_context(|| format!("cannot bind to the source address {source}"))?;
     }
-    if let Some(password) = &router.password {
-        sign(&socket, peer.ip(), &password.0).context("signing by a password")?;
+    if let Some(password) = &peer.password {
+        set_tcp_md5_key(&socket, address.ip(), &password.0)
+            .context("setting the TCP MD5 password")?;
     }
-    if !router.multihop
-        && router.asn != Asn::Internal
-        && router.asn != Asn::Number(router.local_asn)
+    if !peer.multihop
+        && peer.asn != PeerAsn::Internal
+        && peer.asn != PeerAsn::Number(peer.local_asn)
     {
         let socket = SockRef::from(&socket);
-        match peer.is_ipv4() {
+        match address.is_ipv4() {
             true => socket.set_ttl_v4(1),
             false => socket.set_unicast_hops_v6(1),
         }?;
     }
-    Ok(socket.connect(peer).await?)
+    Ok(socket.connect(address).await?)
 }
 
-/// Exchanges what both sides say of themselves.
-async fn greet(
-    router: &Router,
-    id: Ipv4Addr,
-    local: IpAddr,
-    messages: &mut Messages<'_>,
-    writing: &mut Writing<'_>,
+/// Exchanges OPEN and KEEPALIVE messages and checks the peer's AS number. Returns the peer's OPEN
+/// message.
+async fn exchange_open(
+    peer: &BgpPeerConfig,
+    router_id: Ipv4Addr,
+    local_ip: IpAddr,
+    messages: &mut MessageStream<'_>,
+    writer: &mut MessageWriter<'_>,
 ) -> anyhow::Result<BgpOpenMessage> {
-    writing
-        .send(&message::open(router, id, local.is_ipv6()))
+    writer
+        .send(&message::build_open(peer, router_id, local_ip.is_ipv6()))
         .await?;
-    let open = match messages.next().await.context("nothing came")?? {
+    let open = match messages
+        .next()
+        .await
+        .context("the router sent no OPEN message")??
+    {
         Some(BgpMessage::Open(open)) => open,
-        Some(BgpMessage::Notification(why)) => bail!("{}", said(&why)),
+        Some(BgpMessage::Notification(notification)) => {
+            bail!("{}", describe_notification(&notification))
+        }
         _ => bail!("the router does not begin with an OPEN message"),
     };
     let asn = open.my_asn4();
-    let expected = match router.asn {
-        Asn::Number(number) => asn == number,
-        Asn::Internal => asn == router.local_asn,
-        Asn::External => asn != router.local_asn,
+    let expected = match peer.asn {
+        PeerAsn::Number(number) => asn == number,
+        PeerAsn::Internal => asn == peer.local_asn,
+        PeerAsn::External => asn != peer.local_asn,
     };
     if !expected {
         let value = Box::new([]);
-        let wrong = BgpNotificationMessage::OpenMessageError(OpenMessageError::BadPeerAs { value });
-        writing.send(&BgpMessage::Notification(wrong)).await?;
+        let bad_peer_as =
+            BgpNotificationMessage::OpenMessageError(OpenMessageError::BadPeerAs { value });
+        writer.send(&BgpMessage::Notification(bad_peer_as)).await?;
         bail!("the router is in autonomous system {asn}; correct the BGPPeer");
     }
-    writing.send(&BgpMessage::KeepAlive).await?;
-    match messages.next().await.context("nothing came")?? {
+    writer.send(&BgpMessage::KeepAlive).await?;
+    match messages
+        .next()
+        .await
+        .context("the router sent no KEEPALIVE message")??
+    {
         Some(BgpMessage::KeepAlive) => Ok(open),
-        Some(BgpMessage::Notification(why)) => bail!("{}", said(&why)),
+        Some(BgpMessage::Notification(notification)) => {
+            bail!("{}", describe_notification(&notification))
+        }
         _ => bail!("the router does not confirm the session"),
     }
 }
 
-fn terms(router: &Router, open: &BgpOpenMessage, local: IpAddr, orders: &Orders) -> Terms {
+fn negotiate_params(
+    peer: &BgpPeerConfig,
+    open: &BgpOpenMessage,
+    local_ip: IpAddr,
+    export: &RouteExport,
+) -> SessionParams {
     use netgauze_bgp_pkt::capabilities::BgpCapability as Capability;
     use netgauze_iana::address_family::AddressType;
 
     let capabilities = open.capabilities();
-    let speaks = |wanted: AddressType| {
-        let mut families = capabilities.iter().filter_map(|it| match it {
-            Capability::MultiProtocolExtensions(family) => Some(family.address_type()),
-            _ => None,
-        });
-        families.any(|it| it == wanted)
+    let supports_family = |address_type: AddressType| {
+        let mut families = capabilities
+            .iter()
+            .filter_map(|capability| match capability {
+                Capability::MultiProtocolExtensions(family) => Some(family.address_type()),
+                _ => None,
+            });
+        families.any(|family| family == address_type)
     };
-    let silent = !capabilities
+    let lacks_multiprotocol = !capabilities
         .iter()
-        .any(|it| matches!(it, Capability::MultiProtocolExtensions(_)));
-    let speaks_v4_by_v6 = capabilities
+        .any(|capability| matches!(capability, Capability::MultiProtocolExtensions(_)));
+    let supports_extended_next_hop = capabilities
         .iter()
-        .any(|it| matches!(it, Capability::ExtendedNextHopEncoding(_)));
+        .any(|capability| matches!(capability, Capability::ExtendedNextHopEncoding(_)));
     let next_hop = |ipv6: bool| {
-        let own = local.is_ipv6() == ipv6;
-        let all = || orders.addresses.iter().flatten();
-        let interface = all().find(|(_, it)| *it == local);
+        let is_session_family = local_ip.is_ipv6() == ipv6;
+        let local_addresses = || export.local_addresses.iter().flatten();
+        let interface = local_addresses().find(|(_, ip)| *ip == local_ip);
         let interface = interface.map(|(index, _)| *index);
-        let other = || {
-            let mut all = all();
-            all.find(|(index, it)| it.is_ipv6() == ipv6 && interface.is_none_or(|it| it == *index))
+        let other_family_address = || {
+            let mut addresses = local_addresses();
+            addresses.find(|(index, ip)| {
+                ip.is_ipv6() == ipv6 && interface.is_none_or(|ifindex| ifindex == *index)
+            })
         };
-        match own {
-            true => Some(local),
-            false if router.one_family => None,
-            // There may be no IPv4 on the link at all.
-            false if router.interface.is_some() => speaks_v4_by_v6.then_some(local),
-            false => other().map(|(_, ip)| *ip),
+        match is_session_family {
+            true => Some(local_ip),
+            false if peer.session_family_only => None,
+            // An unnumbered link may have no IPv4 address, so use the IPv6 address as the next hop
+            // (RFC 8950).
+            false if peer.interface.is_some() => supports_extended_next_hop.then_some(local_ip),
+            false => other_family_address().map(|(_, ip)| *ip),
         }
     };
-    Terms {
-        internal: open.my_asn4() == router.local_asn,
-        local_asn: router.local_asn,
-        four_octets: capabilities
+    SessionParams {
+        is_ibgp: open.my_asn4() == peer.local_asn,
+        local_asn: peer.local_asn,
+        four_octet_asn: capabilities
             .iter()
-            .any(|it| matches!(it, Capability::FourOctetAs(_))),
+            .any(|capability| matches!(capability, Capability::FourOctetAs(_))),
         next_hops: [
-            // Who names no family knows IPv4 alone.
-            next_hop(false).filter(|_| silent || speaks(AddressType::Ipv4Unicast)),
-            next_hop(true).filter(|_| speaks(AddressType::Ipv6Unicast)),
+            // A peer without the multiprotocol capability supports only IPv4 unicast.
+            next_hop(false)
+                .filter(|_| lacks_multiprotocol || supports_family(AddressType::Ipv4Unicast)),
+            next_hop(true).filter(|_| supports_family(AddressType::Ipv6Unicast)),
         ],
     }
 }
 
-/// Ends a session on purpose. A router that keeps routes over a restart would not do so after a word.
-async fn farewell(router: &Router, writing: &mut Writing<'_>) -> anyhow::Result<()> {
-    if !router.restarts_gracefully {
+/// Shuts the session down. Sends a Cease NOTIFICATION unless graceful restart is enabled, because a
+/// NOTIFICATION makes the peer drop the routes.
+async fn close_session(peer: &BgpPeerConfig, writer: &mut MessageWriter<'_>) -> anyhow::Result<()> {
+    if !peer.graceful_restart {
         let value = Box::new([]);
-        let end = BgpNotificationMessage::CeaseError(CeaseError::AdministrativeShutdown { value });
-        writing.send(&BgpMessage::Notification(end)).await?;
+        let cease =
+            BgpNotificationMessage::CeaseError(CeaseError::AdministrativeShutdown { value });
+        writer.send(&BgpMessage::Notification(cease)).await?;
     }
-    Ok(writing.writing.shutdown().await?)
+    Ok(writer.stream.shutdown().await?)
 }
 
-/// Why a router ended a session.
-fn said(why: &BgpNotificationMessage) -> String {
-    let text = format!("{why:?}");
-    let words = text.split(['{', '[']).next().unwrap_or_default();
-    let words = words.replace(['(', ')'], " ");
-    format!("the router ended the session: {}", words.trim())
+/// Formats a received NOTIFICATION as an error message.
+fn describe_notification(notification: &BgpNotificationMessage) -> String {
+    let text = format!("{notification:?}");
+    let error_names = text.split(['{', '[']).next().unwrap_or_default();
+    let error_names = error_names.replace(['(', ')'], " ");
+    format!("the router ended the session: {}", error_names.trim())
 }

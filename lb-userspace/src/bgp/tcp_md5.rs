@@ -1,4 +1,4 @@
-//! TCP segments that are signed by a password (RFC 2385).
+//! The TCP MD5 signature option (RFC 2385), which authenticates a BGP session with a password.
 
 use std::{io, net::IpAddr, os::fd::AsFd};
 
@@ -7,13 +7,15 @@ use nix::{
     sys::socket::SetSockOpt,
 };
 
-/// `struct tcp_md5sig` of linux/tcp.h, whose address is a `sockaddr_storage`.
+/// The kernel's `struct tcp_md5sig` (linux/tcp.h). The first three fields form its
+/// `sockaddr_storage`.
 #[repr(C)]
 #[derive(Clone)]
-pub(super) struct Signature {
+pub(super) struct TcpMd5Sig {
     family: u16,
     port: u16,
-    /// Of IPv4 the first four bytes; of IPv6 what follows the flow label.
+    /// The rest of the socket address. An IPv4 address is in bytes 0 to 3; an IPv6 address follows
+    /// the 4-byte flow label.
     address: [u8; 124],
     flags: u8,
     prefix_len: u8,
@@ -23,21 +25,21 @@ pub(super) struct Signature {
 }
 
 #[derive(Clone)]
-struct Md5;
+struct TcpMd5SigOption;
 nix::setsockopt_impl!(
-    Md5,
+    TcpMd5SigOption,
     IPPROTO_TCP,
     TCP_MD5SIG,
-    Signature,
-    nix::sys::socket::sockopt::SetStruct<'_, Signature>
+    TcpMd5Sig,
+    nix::sys::socket::sockopt::SetStruct<'_, TcpMd5Sig>
 );
 
-/// Signs what a socket exchanges with an address.
+/// Enables TCP MD5 signatures for the segments that `socket` exchanges with `peer`.
 ///
 /// # Errors
-/// Where the kernel was built without `CONFIG_TCP_MD5SIG`, or the password is too long.
-pub(super) fn sign(socket: &impl AsFd, peer: IpAddr, password: &str) -> io::Result<()> {
-    let mut signature = Signature {
+/// Fails if the kernel was built without `CONFIG_TCP_MD5SIG`, or if the password is longer than 80 bytes.
+pub(super) fn set_tcp_md5_key(socket: &impl AsFd, peer: IpAddr, password: &str) -> io::Result<()> {
+    let mut signature = TcpMd5Sig {
         family: libc::AF_INET as u16,
         port: 0,
         address: [0; 124],
@@ -57,5 +59,5 @@ pub(super) fn sign(socket: &impl AsFd, peer: IpAddr, password: &str) -> io::Resu
     let key = signature.key.get_mut(..password.len());
     let key = key.ok_or(io::ErrorKind::InvalidInput)?;
     key.copy_from_slice(password.as_bytes());
-    Ok(Md5.set(socket, &signature)?)
+    Ok(TcpMd5SigOption.set(socket, &signature)?)
 }

@@ -1,4 +1,4 @@
-//! `naru agent`: from flags to the agent's options.
+//! `naru agent`: defines the flags and converts them into the agent's options.
 
 use std::{
     env,
@@ -14,19 +14,20 @@ use ipnet::IpNet;
 use lb_common::{Algorithm, config};
 use lb_node::{
     datapath::{
-        self, AttachMode, DEFAULT_DRAIN_WINDOW, DatapathError, GoneFlows, LocalPath, TcMode,
+        self, AttachMode, DEFAULT_DRAIN_WINDOW, DatapathError, LocalPath, RemovedBackendPolicy,
+        TcMode,
     },
-    net::SnatChoice,
+    net::SnatConfig,
 };
 use lb_source::{
     Source,
-    cluster::Cluster,
+    cluster::KubeSource,
     flags::{Backend, Flags, Vip},
 };
 
-use super::{dirs::Dirs, in_cluster};
+use super::{dirs::AgentDirs, in_cluster};
 use crate::{
-    agent::{Gossip, Interfaces, Options},
+    agent::{GossipOptions, InterfaceSelector, Options},
     membership,
 };
 
@@ -60,8 +61,8 @@ pub(super) struct Args {
     /// Serve the Services of a Kubernetes cluster, read from its API server
     #[arg(long, group = "source")]
     kubernetes: bool,
-    /// How to reach the API server [default: $KUBECONFIG, ~/.kube/config, or the pod's service
-    /// account]
+    /// The kubeconfig file for connecting to the API server [default: $KUBECONFIG, ~/.kube/config,
+    /// or the pod's service account]
     #[arg(long, value_name = "FILE", requires = "kubernetes")]
     kubeconfig: Option<PathBuf>,
     /// Announce only addresses of Services with this loadBalancerClass [default: those without a
@@ -79,56 +80,57 @@ pub(super) struct Args {
         requires = "backend"
     )]
     vip: Vec<Vip>,
-    /// A server behind the --vip; repeatable. A backup gets flows only while no other server is
+    /// A backend server of the --vip; repeatable. A backup gets flows only while no other server is
     /// available
     #[arg(long, value_name = "IP:PORT[=WEIGHT|=backup]", requires = "vip")]
     backend: Vec<Backend>,
-    /// How Naru chooses the backend of a new flow to a --vip
+    /// The load-balancing algorithm that selects the backend for a new flow to a --vip
     #[arg(long, value_name = "NAME", default_value = "round-robin", requires = "vip",
-          value_parser = algorithm)]
+          value_parser = parse_algorithm)]
     algorithm: Algorithm,
-    /// Attach only to this interface; repeatable. Name those of clients and of backends. A missing one is
-    /// waited for, and a pattern such as 'eth*' also matches later ones. 'auto' adds those that Naru finds
-    /// [default: auto, the interfaces of the default route, of the node's address, of the virtual IPs'
-    /// subnets, and all that lead to backends on other machines]
+    /// Attach only to this interface; repeatable. List the interfaces that lead to clients and to
+    /// backends. Naru waits for a missing interface, and a pattern such as 'eth*' also matches
+    /// interfaces created later. 'auto' adds the interfaces that Naru detects [default: auto, the
+    /// interfaces of the default route, of the node's address, of the virtual IPs' subnets, and all
+    /// that lead to backends on other machines]
     #[arg(long, value_name = "IF")]
-    interface: Vec<Interfaces>,
-    /// Where XDP runs on network cards: in the driver (native), after it (generic, slower), or the best
-    /// that works. Tunnels never use native XDP
+    interface: Vec<InterfaceSelector>,
+    /// The XDP attach mode on network cards: in the driver (native), in the network stack (generic,
+    /// slower), or the best available (auto). Tunnels never use native XDP
     #[arg(long, value_name = "MODE", default_value = "auto")]
     attach: AttachMode,
-    /// How TC programs are attached: as links (tcx, kernel 6.6 and newer), as filters (clsact), or
-    /// the best that works
+    /// The TC attach mode: BPF links (tcx, kernel 6.6 and newer), filters (clsact), or the best
+    /// available (auto)
     #[arg(long, value_name = "MODE", default_value = "auto")]
     tc: TcMode,
-    /// How packets get to pods on this node and back: past the kernel's network stack while it lets the
-    /// same connection through, or always through it
+    /// The path of packets to and from pods on this node: bypassing the kernel's network stack for
+    /// connections that the stack has accepted, or always through the stack
     #[arg(long, value_name = "WAY", default_value = "auto")]
     local_path: LocalPath,
-    /// Also serve connections of local processes and pods in this cgroup (version 2), at their
-    /// sockets: /sys/fs/cgroup for all processes, also on a host with hybrid cgroups
+    /// Also load-balance the connections of local processes and pods in this cgroup (version 2), at
+    /// the socket level. Use /sys/fs/cgroup for all processes, also on a host with hybrid cgroups
     #[arg(long, value_name = "DIR")]
     cgroup: Option<PathBuf>,
     /// This node's name in Kubernetes [default: the host's name]
     #[arg(long, value_name = "NAME")]
     node_name: Option<String>,
-    /// Serve node ports only at this host's addresses in this network; repeatable [default: at all
-    /// its global addresses]
+    /// Serve node ports only on the host's addresses within this CIDR; repeatable [default: all
+    /// global addresses of the host]
     #[arg(long, value_name = "CIDR")]
     node_port_addresses: Vec<IpNet>,
     /// Serve a status page at http://IP:PORT/ and metrics for Prometheus at /metrics, to anyone who
     /// can reach that address
     #[arg(long, value_name = "IP:PORT")]
     metrics: Option<SocketAddr>,
-    /// Answer /healthz and /livez there, as kube-proxy does at 0.0.0.0:10256, for load balancers in
-    /// front of the nodes [default with --replace-kube-proxy=auto: port 10256, while Naru replaces
-    /// kube-proxy]
+    /// Serve /healthz and /livez on this address, as kube-proxy does on 0.0.0.0:10256, for load
+    /// balancers in front of the nodes [default with --replace-kube-proxy=auto: port 10256, while
+    /// Naru replaces kube-proxy]
     #[arg(long, value_name = "IP:PORT")]
     healthz: Option<SocketAddr>,
-    /// Run this program on events, as FILE EVENT SUBJECT: address-gained and address-lost when this
-    /// node starts or stops announcing an address, service-down and service-up when a service loses
-    /// its last backend or has one again
-    #[arg(long, value_name = "FILE", value_parser = absolute)]
+    /// Run this program on events, as FILE EVENT SUBJECT. The events are address-gained and
+    /// address-lost when this node starts or stops announcing an address, and service-down and
+    /// service-up when a service loses its last backend or regains one
+    #[arg(long, value_name = "FILE", value_parser = parse_absolute_path)]
     notify: Option<PathBuf>,
     /// Do not announce the virtual IPs by ARP, NDP or BGP, because static routes lead to this host
     /// or they are configured on it
@@ -138,22 +140,23 @@ pub(super) struct Args {
     /// answers ARP for every address
     #[arg(long)]
     no_conflict_detection: bool,
-    /// Share the virtual IPs with other nodes. The file contains a key, the same on all nodes
+    /// Share the virtual IPs with other nodes by gossip. The file contains a secret key, which must
+    /// be identical on all nodes
     #[arg(long, value_name = "FILE")]
     gossip_key: Option<PathBuf>,
     /// This node's address for gossip, over UDP [default: its InternalIP in the Node objects, or
     /// an address of an --interface; port 7947]
-    #[arg(long, value_name = "IP[:PORT]", requires = "gossip_key", value_parser = gossip_address)]
+    #[arg(long, value_name = "IP[:PORT]", requires = "gossip_key", value_parser = parse_gossip_address)]
     gossip_address: Option<SocketAddr>,
     /// Gossip address of another node; repeatable [default: those of the Node objects]
-    #[arg(long, value_name = "IP[:PORT]", requires = "gossip_key", value_parser = gossip_address)]
+    #[arg(long, value_name = "IP[:PORT]", requires = "gossip_key", value_parser = parse_gossip_address)]
     join: Vec<SocketAddr>,
-    /// Leave an address on the node that announces it, rather than move it back when the elected
-    /// node returns
+    /// Keep a virtual IP on its current owner, instead of moving it back when the preferred node
+    /// returns
     #[arg(long)]
     no_preempt: bool,
-    /// With --no-preempt: for this many seconds, a node that returns takes only addresses that no
-    /// other node can announce
+    /// With --no-preempt: for this many seconds after rejoining, a node takes only addresses that
+    /// no other node can announce
     #[arg(
         long,
         value_name = "SECONDS",
@@ -166,8 +169,9 @@ pub(super) struct Args {
     /// nodes. Use the same setting on all nodes
     #[arg(long)]
     ignore_exclude_lb: bool,
-    /// Size of the flow table, at about 370 bytes a flow. If it is full, a new flow replaces the one
-    /// that would expire first. An existing table keeps its size until `naru detach`
+    /// Maximum number of entries in the flow table, at about 370 bytes each. If the table is full,
+    /// a new flow evicts the entry that would expire first. An existing table keeps its size until
+    /// `naru detach`
     #[arg(long, value_name = "N", default_value_t = config::DEFAULT_MAX_FLOWS as u32,
           value_parser = clap::value_parser!(u32).range(1024..=16_777_216))]
     max_flows: u32,
@@ -175,20 +179,21 @@ pub(super) struct Args {
     /// address of the LAN [default: the interface's address]
     #[arg(long, value_name = "IP")]
     snat_address: Vec<IpAddr>,
-    /// Source ports of flows to backends on other nodes, on this host's own addresses
-    #[arg(long, value_name = "FIRST-LAST", default_value = "1024-65535", value_parser = ports)]
+    /// Source port range for SNAT of flows to backends on other nodes, when the source is one of
+    /// this host's own addresses
+    #[arg(long, value_name = "FIRST-LAST", default_value = "1024-65535", value_parser = parse_port_range)]
     snat_ports: RangeInclusive<u16>,
-    /// What to do with TCP flows whose backend was removed: reset them, or forward them until they
-    /// end
+    /// The action for TCP flows whose backend was removed: reset them, or keep forwarding them
+    /// until they end
     #[arg(long, value_name = "WHAT", default_value = "reset")]
-    gone_flows: GoneFlows,
-    /// How long existing Maglev flows keep their backend after a change, in seconds. A flow with at
-    /// least one packet in that time keeps it until it ends
+    gone_flows: RemovedBackendPolicy,
+    /// Seconds for which existing Maglev flows keep their backend after a change of backends. A
+    /// flow that sends at least one packet in that time keeps its backend until it ends
     #[arg(long, value_name = "SECONDS", default_value_t = DEFAULT_DRAIN_WINDOW.as_secs(),
           value_parser = clap::value_parser!(u64).range(1..=86_400))]
     drain_window: u64,
-    /// Seed of the hashes and Maglev tables, the same on all nodes that share virtual IPs. A change
-    /// breaks Maglev connections that are not recorded
+    /// Seed of the hashes and Maglev tables, which must be identical on all nodes that share
+    /// virtual IPs. Changing it breaks Maglev connections that have no flow entry
     #[arg(long, value_name = "N", default_value_t = config::DEFAULT_SEED)]
     seed: u64,
     /// Log every packet to or from a service; slow, for debugging
@@ -196,55 +201,57 @@ pub(super) struct Args {
     log_packets: bool,
 }
 
-/// The status for [`is_final`] errors: `EX_CONFIG` of sysexits.h.
-pub(super) const FINAL: u8 = 78;
+/// The exit status for errors that a restart cannot fix (see [`is_permanent_error`]): `EX_CONFIG`
+/// from sysexits.h.
+pub(super) const EXIT_PERMANENT_ERROR: u8 = 78;
 
-/// No flag names a source.
+/// The error returned when the command line specifies no configuration source.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "nothing to serve: give --kubernetes, --manifests DIR, --config FILE, or --vip and --backend"
 )]
-struct NothingToServe;
+struct NoSourceError;
 
-/// Whether a restart by systemd cannot help, because flags, rights or kernel have to change first.
-/// Without systemd, the status of all failures is 1.
-pub(super) fn is_final(error: &anyhow::Error) -> bool {
+/// Checks whether the agent runs under systemd and a restart cannot fix `error`, because the flags,
+/// privileges or kernel must change first. Without systemd, all failures exit with status 1.
+pub(super) fn is_permanent_error(error: &anyhow::Error) -> bool {
     let cause = error.downcast_ref();
-    let unfit = matches!(
+    let host_unsupported = matches!(
         cause,
         Some(DatapathError::Privileges { .. } | DatapathError::Kernel { .. })
     );
-    env::var_os("NOTIFY_SOCKET").is_some() && (unfit || error.is::<NothingToServe>())
+    env::var_os("NOTIFY_SOCKET").is_some() && (host_unsupported || error.is::<NoSourceError>())
 }
 
-pub(super) fn run(args: Args, dirs: Dirs, object: &[u8]) -> anyhow::Result<ExitCode> {
+pub(super) fn run(args: Args, dirs: AgentDirs, bpf_object: &[u8]) -> anyhow::Result<ExitCode> {
     let log_packets = args.log_packets;
-    super::log_to_stderr(if log_packets {
+    super::init_logging(if log_packets {
         "debug"
     } else {
-        super::DEFAULT_LOG
+        super::DEFAULT_LOG_FILTER
     });
     let in_cluster = args.in_cluster.clone();
-    let options = args.options(dirs)?;
+    let options = args.into_options(dirs)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
         .build()
         .context("starting the runtime")?;
-    let ended = runtime.block_on(in_cluster::run(in_cluster, options, object));
-    // What still waits for an answer from the network has nobody to tell it.
+    let result = runtime.block_on(in_cluster::run_agent(in_cluster, options, bpf_object));
+    // Do not wait for tasks that are blocked on the network, because their results are no longer
+    // needed.
     runtime.shutdown_background();
-    ended.map(|()| ExitCode::SUCCESS)
+    result.map(|()| ExitCode::SUCCESS)
 }
 
 impl Args {
-    fn options(self, dirs: Dirs) -> anyhow::Result<Options> {
+    fn into_options(self, dirs: AgentDirs) -> anyhow::Result<Options> {
         let source = match (self.manifests, self.config) {
             (Some(dir), _) => Source::Manifests(dir),
             (None, Some(file)) => Source::Config(file),
-            (None, None) if self.kubernetes => Source::Cluster(Cluster {
+            (None, None) if self.kubernetes => Source::Cluster(KubeSource {
                 kubeconfig: self.kubeconfig,
-                class: self.load_balancer_class,
+                load_balancer_class: self.load_balancer_class,
                 beside_kube_proxy: None,
                 state_dir: Some(dirs.state_dir().to_owned()),
             }),
@@ -253,50 +260,50 @@ impl Args {
                 backends: self.backend,
                 algorithm: self.algorithm,
             }),
-            (None, None) => return Err(NothingToServe.into()),
+            (None, None) => return Err(NoSourceError.into()),
         };
         let node = match self.node_name {
             Some(name) => name,
             None => nix::unistd::gethostname()
                 .context("the host's name cannot be read; give --node-name")?
                 .to_string_lossy()
-                // As kubelet names the node.
+                // kubelet also lower-cases the host name to get the node name.
                 .to_lowercase(),
         };
         Ok(Options {
             source,
             interfaces: self.interface,
-            attach: self.attach,
+            attach_mode: self.attach,
             cgroup: self.cgroup.as_deref().map(datapath::find_cgroup2),
             kube_proxy: None,
-            node,
+            node_name: node,
             state_dir: dirs.state_dir().to_owned(),
             run_dir: dirs.run_dir().to_owned(),
-            node_port_addresses: self.node_port_addresses,
-            announce: !self.no_announce,
-            detect_conflicts: !self.no_conflict_detection,
-            metrics: self.metrics,
-            healthz: self.healthz,
-            notify: self.notify,
-            gossip: self.gossip_key.map(|key| Gossip {
-                key,
-                address: self.gossip_address.map(|it| it.ip()),
+            node_port_networks: self.node_port_addresses,
+            announce_vips: !self.no_announce,
+            detect_address_conflicts: !self.no_conflict_detection,
+            metrics_address: self.metrics,
+            healthz_address: self.healthz,
+            notify_program: self.notify,
+            gossip: self.gossip_key.map(|key| GossipOptions {
+                key_file: key,
+                address: self.gossip_address.map(|address| address.ip()),
                 port: self
                     .gossip_address
-                    .map_or(membership::DEFAULT_PORT, |it| it.port()),
-                join: self.join,
+                    .map_or(membership::DEFAULT_PORT, |address| address.port()),
+                seed_addresses: self.join,
             }),
             hold_down: self.no_preempt.then(|| Duration::from_secs(self.hold_down)),
-            ignore_excluded: self.ignore_exclude_lb,
-            snat: SnatChoice {
-                addresses: self.snat_address,
-                ports: self.snat_ports,
+            ignore_exclude_label: self.ignore_exclude_lb,
+            snat: SnatConfig {
+                dedicated_addresses: self.snat_address,
+                shared_ports: self.snat_ports,
             },
             datapath: datapath::Options {
                 pin_dir: dirs.pin_dir,
                 max_flows: self.max_flows,
                 seed: self.seed,
-                gone_flows: self.gone_flows,
+                removed_backend_policy: self.gone_flows,
                 drain_window: Duration::from_secs(self.drain_window),
                 tc: self.tc,
                 local_path: self.local_path,
@@ -306,17 +313,17 @@ impl Args {
     }
 }
 
-fn algorithm(text: &str) -> Result<Algorithm, String> {
-    Algorithm::named(text).ok_or_else(|| Algorithm::REMEDY.to_owned())
+fn parse_algorithm(text: &str) -> Result<Algorithm, String> {
+    Algorithm::from_name(text).ok_or_else(|| Algorithm::UNKNOWN_NAME_HINT.to_owned())
 }
 
-fn absolute(text: &str) -> Result<PathBuf, String> {
+fn parse_absolute_path(text: &str) -> Result<PathBuf, String> {
     let path = PathBuf::from(text);
     let absolute = path.is_absolute().then_some(path);
     absolute.ok_or_else(|| "write an absolute path, such as /etc/naru/notify".to_owned())
 }
 
-fn gossip_address(text: &str) -> Result<SocketAddr, String> {
+fn parse_gossip_address(text: &str) -> Result<SocketAddr, String> {
     let address = text.parse::<SocketAddr>();
     address
         .or_else(|_| {
@@ -331,7 +338,7 @@ fn gossip_address(text: &str) -> Result<SocketAddr, String> {
         })
 }
 
-fn ports(text: &str) -> Result<RangeInclusive<u16>, String> {
+fn parse_port_range(text: &str) -> Result<RangeInclusive<u16>, String> {
     let parse = |part: &str| part.trim().parse::<u16>().ok().filter(|&port| port > 0);
     text.split_once('-')
         .and_then(|(first, last)| Some((parse(first)?, parse(last)?)))

@@ -1,56 +1,59 @@
-//! `naru check`: is a source valid, and what is there to know about it?
+//! `naru check`: validates a configuration source and reports its problems and notes.
 
 use std::{collections::BTreeMap, fmt};
 
-use lb_model::{BalancerName, Desired, Surroundings};
+use lb_model::{DesiredState, LoadBalancerName, NodeFacts};
 use lb_node::compile::{self, CompileError, image};
-use lb_source::{Outcome, Source};
+use lb_source::{LoadResult, Source};
 
-use crate::ipam::{self, Assignment, Authority, Ledger};
+use crate::ipam::{self, Allocator, Assignment, Ledger};
 
-/// The answer of a check, for people.
+/// The result of validating a configuration source with `naru check`.
 #[derive(Clone, Debug)]
-pub(crate) struct Report {
-    /// What reading the source gave.
-    pub outcome: Outcome,
-    /// A valid source with the addresses that its pools would give, if none had any.
+pub(crate) struct CheckReport {
+    /// The result of loading the source.
+    pub load_result: LoadResult,
+    /// The addresses that the pools would assign, starting without earlier allocations. `None` if
+    /// the source is invalid.
     pub assignment: Option<Assignment>,
-    /// Why a valid source does not fit into the kernel's maps, if so.
-    pub misfit: Option<CompileError>,
+    /// The reason why a valid source does not fit into the BPF maps, if it does not.
+    pub compile_error: Option<CompileError>,
 }
 
-/// Reads `source` and compiles it as on an empty machine; the kernel is not touched.
-pub(crate) fn check(source: &Source) -> Report {
-    let outcome = source.load();
-    let loaded = outcome.as_ref().ok();
-    let assignment = loaded.map(|it| {
-        let mut assignment = ipam::assign(&it.desired, &Ledger::default(), Authority::This);
-        assignment.desired.serve_alike();
+/// Loads `source` and compiles it as if for a node with empty maps. Does not touch the kernel.
+pub(crate) fn check_source(source: &Source) -> CheckReport {
+    let load_result = source.load();
+    let loaded = load_result.as_ref().ok();
+    let assignment = loaded.map(|loaded| {
+        let mut assignment =
+            ipam::assign(&loaded.desired, &Ledger::default(), Allocator::Standalone);
+        assignment.desired.apply_ecmp_defaults();
         assignment
     });
-    let misfit = assignment.as_ref().and_then(|assignment| {
-        let nothing = image::InUse::default();
-        let surroundings = Surroundings {
-            sockets: true,
-            ..Surroundings::default()
+    let compile_error = assignment.as_ref().and_then(|assignment| {
+        let nothing_in_use = image::LiveMapState::default();
+        let node_facts = NodeFacts {
+            socket_lb_enabled: true,
+            ..NodeFacts::default()
         };
-        compile::compile(&assignment.desired, &surroundings, &nothing).err()
+        compile::compile(&assignment.desired, &node_facts, &nothing_in_use).err()
     });
-    Report {
-        outcome,
+    CheckReport {
+        load_result,
         assignment,
-        misfit,
+        compile_error,
     }
 }
 
-impl Report {
-    /// The report for programs: `valid`, `services`, `problems`, `notes`, and by the names of
-    /// Services of type LoadBalancer `addresses` or the reason in `without_address`.
-    pub(crate) fn json(&self) -> serde_json::Value {
-        let (services, notes, mut problems) = match &self.outcome {
+impl CheckReport {
+    /// Returns the report as JSON, with the keys `valid`, `services`, `problems` and `notes`. The
+    /// keys `addresses` and `without_address` map each Service of type LoadBalancer to its
+    /// addresses or to the reason why it has none.
+    pub(crate) fn to_json(&self) -> serde_json::Value {
+        let (services, notes, mut problems) = match &self.load_result {
             Ok(loaded) => (
                 loaded.desired.services.len(),
-                loaded.notes.iter().map(ToString::to_string).collect(),
+                loaded.warnings.iter().map(ToString::to_string).collect(),
                 Vec::new(),
             ),
             Err(rejected) => (
@@ -59,67 +62,74 @@ impl Report {
                 rejected.problems.iter().map(ToString::to_string).collect(),
             ),
         };
-        problems.extend(self.misfit.iter().map(ToString::to_string));
+        problems.extend(self.compile_error.iter().map(ToString::to_string));
         serde_json::json!({
             "valid": self.is_valid(),
             "services": services,
             "problems": problems,
             "notes": notes,
-            "addresses": self.assignment.as_ref().map(|it| &it.addresses),
-            "without_address": self.without_address().collect::<BTreeMap<_, _>>(),
+            "addresses": self.assignment.as_ref().map(|assignment| &assignment.addresses),
+            "without_address": self.services_without_address().collect::<BTreeMap<_, _>>(),
         })
     }
 
-    /// Who would have no address, and why.
-    fn without_address(&self) -> impl Iterator<Item = (&BalancerName, String)> {
-        let refused = self.assignment.iter().flat_map(|it| &it.refused);
-        refused.map(|(name, why)| (name, why.to_string()))
+    /// Returns the Services that would get no address, each with the reason.
+    fn services_without_address(&self) -> impl Iterator<Item = (&LoadBalancerName, String)> {
+        let refused = self
+            .assignment
+            .iter()
+            .flat_map(|assignment| &assignment.errors);
+        refused.map(|(name, reason)| (name, reason.to_string()))
     }
 
-    /// Whether there is something to know about a valid source.
+    /// Checks whether a valid source has notes, or Services that would get no address.
     pub(crate) fn has_notes(&self) -> bool {
-        let loaded = self.outcome.as_ref();
-        loaded.is_ok_and(|it| !it.notes.is_empty()) || self.without_address().next().is_some()
+        let loaded = self.load_result.as_ref();
+        loaded.is_ok_and(|loaded| !loaded.warnings.is_empty())
+            || self.services_without_address().next().is_some()
     }
 
-    /// Whether the agent would take all of it.
+    /// Checks whether the agent would accept the whole source.
     pub(crate) fn is_valid(&self) -> bool {
-        self.outcome.is_ok() && self.misfit.is_none()
+        self.load_result.is_ok() && self.compile_error.is_none()
     }
 }
 
-impl fmt::Display for Report {
+impl fmt::Display for CheckReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.outcome {
+        match &self.load_result {
             Ok(loaded) => {
-                for note in &loaded.notes {
+                for note in &loaded.warnings {
                     writeln!(f, "note: {note}")?;
                 }
-                if let Some(misfit) = &self.misfit {
-                    writeln!(f, "problem: {misfit}")?;
+                if let Some(compile_error) = &self.compile_error {
+                    writeln!(f, "problem: {compile_error}")?;
                     return writeln!(f, "refused: 1 problem");
                 }
-                for (name, why) in self.without_address() {
-                    writeln!(f, "note: {name} has no address: {why}")?;
+                for (name, reason) in self.services_without_address() {
+                    writeln!(f, "note: {name} has no address: {reason}")?;
                 }
-                let assigned = self.assignment.as_ref().map(|it| &it.desired);
-                summary(f, assigned.unwrap_or(&loaded.desired))
+                let assigned = self
+                    .assignment
+                    .as_ref()
+                    .map(|assignment| &assignment.desired);
+                write_summary(f, assigned.unwrap_or(&loaded.desired))
             }
             Err(rejected) => {
                 for problem in &rejected.problems {
                     writeln!(f, "problem: {problem}")?;
                 }
                 let n = rejected.problems.len();
-                writeln!(f, "refused: {n} problem{}", plural(n))
+                writeln!(f, "refused: {n} problem{}", plural_suffix(n))
             }
         }
     }
 }
 
-fn summary(f: &mut fmt::Formatter<'_>, desired: &Desired) -> fmt::Result {
+fn write_summary(f: &mut fmt::Formatter<'_>, desired: &DesiredState) -> fmt::Result {
     for (name, service) in desired.services.iter() {
         let frontends: Vec<_> = service
-            .named()
+            .fixed_frontends()
             .map(ToString::to_string)
             .chain(service.served_node_port().map(ToString::to_string))
             .collect();
@@ -128,15 +138,15 @@ fn summary(f: &mut fmt::Formatter<'_>, desired: &Desired) -> fmt::Result {
             f,
             "{name}: {} → {n} endpoint{}, {}",
             frontends.join(", "),
-            plural(n),
+            plural_suffix(n),
             service.algorithm
         )?;
     }
     let n = desired.services.len();
-    writeln!(f, "valid: {n} service{}", plural(n))
+    writeln!(f, "valid: {n} service{}", plural_suffix(n))
 }
 
-fn plural(n: usize) -> &'static str {
+fn plural_suffix(n: usize) -> &'static str {
     if n == 1 { "" } else { "s" }
 }
 
@@ -146,14 +156,14 @@ mod tests {
 
     use super::*;
 
-    fn golden(case: &str) -> Source {
+    fn golden_source(case: &str) -> Source {
         let root = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
         Source::Manifests(root.join("tests/golden").join(case))
     }
 
     #[test]
-    fn a_valid_source_is_summed_up() {
-        let report = check(&golden("tutorial"));
+    fn report_of_a_valid_source_lists_its_services() {
+        let report = check_source(&golden_source("tutorial"));
         assert!(report.is_valid());
         assert_eq!(
             report.to_string(),
@@ -163,19 +173,19 @@ mod tests {
     }
 
     #[test]
-    fn a_service_behind_routers_has_the_algorithm_that_the_agent_takes() {
+    fn report_shows_maglev_for_a_service_advertised_by_bgp() {
         let dir = tempfile::tempdir().expect("directory");
         let file = dir.path().join("naru.yaml");
         let text = "services: [{frontend: 10.1.0.1:80, backends: [10.0.0.1:80]}]\n\
                     bgp: {asn: 1, routers: [{address: 10.0.0.9, asn: 2}]}";
         fs::write(&file, text).expect("file");
-        let report = check(&Source::Config(file)).to_string();
+        let report = check_source(&Source::Config(file)).to_string();
         assert!(report.contains("maglev"), "{report}");
     }
 
     #[test]
-    fn an_invalid_source_is_refused_with_a_count() {
-        let report = check(&golden("refused-together"));
+    fn report_of_an_invalid_source_ends_with_the_number_of_problems() {
+        let report = check_source(&golden_source("refused-together"));
         assert!(!report.is_valid());
         assert!(
             report.to_string().ends_with("\nrefused: 2 problems\n"),
@@ -184,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_source_that_fits_no_map_is_refused() {
+    fn source_that_exceeds_the_map_capacity_is_rejected() {
         let dir = tempfile::tempdir().expect("directory");
         let file = dir.path().join("naru.yaml");
         let services = (0..33).map(|n| {
@@ -197,7 +207,7 @@ mod tests {
             .chain(services)
             .collect();
         fs::write(&file, text).expect("write");
-        let report = check(&Source::Config(file));
+        let report = check_source(&Source::Config(file));
         assert!(!report.is_valid());
         assert!(
             report.to_string().starts_with("problem: no room for"),
@@ -207,7 +217,7 @@ mod tests {
 
     #[test]
     fn json_report_matches_the_golden_file() {
-        let report = check(&golden("pools")).json();
+        let report = check_source(&golden_source("pools")).to_json();
         let keys: Vec<_> = report.as_object().unwrap().keys().collect();
         let expected = include_str!("../../../tests/formats/check-keys.txt");
         assert_eq!(keys, expected.lines().collect::<Vec<_>>());

@@ -1,4 +1,4 @@
-//! Completions: the shell asks this program, which asks the agent.
+//! Dynamic shell completion. The shell runs `naru`, which queries the agent for backend names.
 
 use std::{
     collections::BTreeMap,
@@ -18,68 +18,79 @@ use clap_complete::{
 use super::Cli;
 use crate::{
     control::{Reply, Request, client},
-    observe::dashboard::format::counted,
+    observe::dashboard::format::format_count,
 };
 
-/// The variable by which the scripts ask.
-const ASKED: &str = "NARU_COMPLETE";
-/// How long the agent may take to answer each question: somebody waits at a prompt.
-const PATIENCE: Duration = Duration::from_millis(500);
-/// Bash's word for a mere list of what fits, of which it inserts nothing.
-const LISTS: &str = "63";
+/// The environment variable with which the shell scripts request completions.
+const COMPLETE_ENV_VAR: &str = "NARU_COMPLETE";
+/// Timeout for each request to the agent. It is short because the user is waiting at a prompt.
+const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
+/// The value of Bash's `COMP_TYPE` when Bash only lists the candidates and inserts none of them.
+const BASH_COMP_TYPE_LIST: &str = "63";
 
-/// Answers a shell that completes a command line, and ends then; else does nothing.
-pub fn complete() {
+/// Prints completions and exits if a shell has requested them. Otherwise does nothing.
+pub fn complete_if_requested() {
     CompleteEnv::with_factory(Cli::command)
-        .var(ASKED)
+        .var(COMPLETE_ENV_VAR)
         .complete();
 }
 
-/// Prints the script by which a shell asks.
-pub(super) fn script(shell: Shell) -> anyhow::Result<ExitCode> {
+/// Prints the script that registers `naru`'s completions with `shell`.
+pub(super) fn print_registration_script(shell: Shell) -> anyhow::Result<ExitCode> {
     let (name, out) = (shell.to_string(), &mut io::stdout().lock());
     let shells = Shells::builtins();
     let completer = shells.completer(&name);
     let completer = completer.ok_or_else(|| anyhow::anyhow!("no completions for {name}"))?;
-    completer.write_registration(ASKED, "naru", "naru", "naru", out)?;
+    completer.write_registration(COMPLETE_ENV_VAR, "naru", "naru", "naru", out)?;
     if shell == Shell::Zsh {
-        // Zsh runs the file once in place of the function that it defines.
+        // On the first completion, Zsh runs the file instead of the function that it defines, so
+        // call that function.
         let call = r#"if [ "$funcstack[1]" = "_naru" ]; then _clap_dynamic_completer_naru; fi"#;
         writeln!(out, "{call}")?;
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// The backends that begin so, each with its connections; none where no agent answers.
-pub(super) fn backends(begun: &OsStr) -> Vec<CompletionCandidate> {
-    // Where the agent is, by the environment.
+/// Returns the backend addresses and pod names that start with `prefix`, each with its connection
+/// count as help text. Returns nothing if the agent does not reply.
+pub(super) fn complete_backends(prefix: &OsStr) -> Vec<CompletionCandidate> {
+    // Parse a dummy command line to get the run directory from the environment.
     let Ok(cli) = Cli::try_parse_from(["naru", "status"]) else {
         return Vec::new();
     };
-    let ask = |request| client::call_within(PATIENCE, cli.dirs.run_dir(), &request);
+    let send =
+        |request| client::send_request_with_timeout(REPLY_TIMEOUT, cli.dirs.run_dir(), &request);
     let (Ok(Reply::Backends(backends)), Ok(Reply::Connections(connections))) =
-        (ask(Request::Backends), ask(Request::Connections))
+        (send(Request::Backends), send(Request::Connections))
     else {
         return Vec::new();
     };
     let mut names = BTreeMap::new();
-    for it in backends {
-        let count = connections.get(&it.address).copied().unwrap_or_default();
-        let help = format!("{}, {}", counted(count, "connection"), it.condition);
-        let namespace = it.service.split('/').next().unwrap_or_default();
-        let pod = it.name.map(|name| format!("{namespace}/{name}"));
+    for backend in backends {
+        let count = connections
+            .get(&backend.address)
+            .copied()
+            .unwrap_or_default();
+        let help = format!(
+            "{}, {}",
+            format_count(count, "connection"),
+            backend.condition
+        );
+        let namespace = backend.service.split('/').next().unwrap_or_default();
+        let pod = backend.name.map(|name| format!("{namespace}/{name}"));
         names.extend(pod.map(|pod| (pod, help.clone())));
-        names.insert(it.address.to_string(), help);
+        names.insert(backend.address.to_string(), help);
     }
-    let begun = begun.to_string_lossy();
-    let fit = names
+    let prefix = prefix.to_string_lossy();
+    let matching = names
         .into_iter()
-        .filter(|(name, _)| name.starts_with(&*begun));
-    // Bash shows no help but what is in the name.
-    let lists = env::var("_CLAP_COMPLETE_COMP_TYPE").is_ok_and(|it| it == LISTS);
-    let candidate = |(name, help): (String, String)| match lists {
+        .filter(|(name, _)| name.starts_with(&*prefix));
+    // Bash cannot show help text, so append it to the name when Bash only lists the candidates.
+    let is_listing = env::var("_CLAP_COMPLETE_COMP_TYPE")
+        .is_ok_and(|comp_type| comp_type == BASH_COMP_TYPE_LIST);
+    let candidate = |(name, help): (String, String)| match is_listing {
         true => CompletionCandidate::new(format!("{name}  ({help})")),
         false => CompletionCandidate::new(name).help(Some(help.into())),
     };
-    fit.map(candidate).collect()
+    matching.map(candidate).collect()
 }

@@ -1,9 +1,9 @@
-//! `naru controller`: from flags to the controller's options.
+//! `naru controller`: defines the flags and converts them into the controller's options.
 
 use std::{net::SocketAddr, path::PathBuf, process::ExitCode};
 
 use anyhow::Context;
-use lb_source::cluster::Cluster;
+use lb_source::cluster::KubeSource;
 
 use crate::{
     controller::{self, Options},
@@ -22,12 +22,12 @@ Examples:
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct Args {
-    /// How to reach the API server [default: $KUBECONFIG, ~/.kube/config, or the pod's service
-    /// account]
+    /// The kubeconfig file for connecting to the API server [default: $KUBECONFIG, ~/.kube/config,
+    /// or the pod's service account]
     #[arg(long, value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
-    /// Assign addresses only to Services with this loadBalancerClass [default: those without a
-    /// class, and those with naru.dev/naru]
+    /// Assign addresses only to Services with this loadBalancerClass [default: Services without a
+    /// class, and Services with the class naru.dev/naru]
     #[arg(long, value_name = "CLASS")]
     load_balancer_class: Option<String>,
     /// Serve metrics for Prometheus at http://IP:PORT/metrics, to anyone who can reach that address
@@ -40,14 +40,14 @@ pub(super) struct Args {
     /// id]
     #[arg(long, value_name = "NAME")]
     identity: Option<String>,
-    /// Create the CustomResourceDefinitions that are missing, and update Naru's own. Those of
-    /// MetalLB or Helm are left alone
+    /// Create missing CustomResourceDefinitions, and update those that Naru installed. Definitions
+    /// installed by MetalLB or Helm are not changed
     #[arg(long)]
     install_crds: bool,
 }
 
 pub(super) fn run(args: Args) -> anyhow::Result<ExitCode> {
-    super::log_to_stderr(super::DEFAULT_LOG);
+    super::init_logging(super::DEFAULT_LOG_FILTER);
     let identity = match args.identity {
         Some(identity) => identity,
         None => {
@@ -59,10 +59,10 @@ pub(super) fn run(args: Args) -> anyhow::Result<ExitCode> {
         }
     };
     let options = Options {
-        cluster: Cluster {
+        cluster: KubeSource {
             kubeconfig: args.kubeconfig,
-            class: args.load_balancer_class,
-            // Their frontends are taken, whoever serves them.
+            load_balancer_class: args.load_balancer_class,
+            // Load all frontends: they are in use whether Naru or kube-proxy serves them.
             beside_kube_proxy: None,
             state_dir: None,
         },
@@ -78,7 +78,7 @@ pub(super) fn run(args: Args) -> anyhow::Result<ExitCode> {
             let cluster = options.cluster.clone();
             tokio::select! {
                 Err(error) = crds::install(cluster), if args.install_crds => Err(error),
-                ended = controller::run(options) => ended,
+                result = controller::run(options) => result,
             }
         })?;
     Ok(ExitCode::SUCCESS)

@@ -1,4 +1,4 @@
-//! The directories of an agent: commands find it by them.
+//! The global flags for the agent's directories, which the other commands use to find the agent.
 
 use std::path::{Path, PathBuf};
 
@@ -6,9 +6,9 @@ use lb_node::datapath::DEFAULT_PIN_DIR;
 
 use crate::{agent::DEFAULT_STATE_DIR, control::DEFAULT_RUN_DIR};
 
-/// Where the agent keeps what.
+/// The agent's state, run and BPF pin directories.
 #[derive(Debug, clap::Args)]
-pub(super) struct Dirs {
+pub(super) struct AgentDirs {
     /// Directory for state that survives a reboot, such as drained backends [default: /var/lib/naru]
     #[arg(
         long,
@@ -39,20 +39,20 @@ pub(super) struct Dirs {
     pub(super) pin_dir: PathBuf,
 }
 
-// === impl Dirs ===
+// === impl AgentDirs ===
 
-impl Dirs {
+impl AgentDirs {
     pub(super) fn state_dir(&self) -> &Path {
         self.state_dir
             .as_deref()
             .unwrap_or(Path::new(DEFAULT_STATE_DIR))
     }
 
-    /// An agent with a state directory of its own has its socket there too, so that one
-    /// flag is enough to keep several apart.
+    /// Returns the directory of the control socket. It defaults to `--state-dir` if that is given,
+    /// so one flag is enough to separate several agents on a host.
     pub(super) fn run_dir(&self) -> &Path {
-        let given = self.run_dir.as_deref().or(self.state_dir.as_deref());
-        given.unwrap_or(Path::new(DEFAULT_RUN_DIR))
+        let configured = self.run_dir.as_deref().or(self.state_dir.as_deref());
+        configured.unwrap_or(Path::new(DEFAULT_RUN_DIR))
     }
 }
 
@@ -64,24 +64,27 @@ mod tests {
     use super::*;
 
     #[derive(Parser)]
-    struct Probe {
+    struct TestCli {
         #[command(flatten)]
-        dirs: Dirs,
+        dirs: AgentDirs,
     }
 
-    fn dirs(args: &[&str]) -> (PathBuf, PathBuf) {
+    fn parse_dirs(args: &[&str]) -> (PathBuf, PathBuf) {
         let args = ["naru"].iter().chain(args);
-        let dirs = Probe::try_parse_from(args).unwrap().dirs;
+        let dirs = TestCli::try_parse_from(args).unwrap().dirs;
         (dirs.state_dir().to_owned(), dirs.run_dir().to_owned())
     }
 
     #[test]
-    fn the_socket_follows_the_state_where_that_is_given() {
-        let places = |state: &str, run: &str| (PathBuf::from(state), PathBuf::from(run));
-        assert_eq!(dirs(&[]), places("/var/lib/naru", "/run/naru"));
-        assert_eq!(dirs(&["--state-dir", "/a"]), places("/a", "/a"));
-        assert_eq!(dirs(&["--run-dir", "/b"]), places("/var/lib/naru", "/b"));
+    fn run_dir_defaults_to_an_explicit_state_dir() {
+        let paths = |state: &str, run: &str| (PathBuf::from(state), PathBuf::from(run));
+        assert_eq!(parse_dirs(&[]), paths("/var/lib/naru", "/run/naru"));
+        assert_eq!(parse_dirs(&["--state-dir", "/a"]), paths("/a", "/a"));
+        assert_eq!(
+            parse_dirs(&["--run-dir", "/b"]),
+            paths("/var/lib/naru", "/b")
+        );
         let both = ["--state-dir", "/a", "--run-dir", "/b"];
-        assert_eq!(dirs(&both), places("/a", "/b"));
+        assert_eq!(parse_dirs(&both), paths("/a", "/b"));
     }
 }

@@ -1,81 +1,91 @@
-//! The outcome of an election, for people.
+//! Formats the result of a VIP election as text.
 
 use std::net::IpAddr;
 
-use super::table::{self, table};
-use crate::control::Owner;
+use super::table::{self, new_table};
+use crate::control::ElectionReport;
 
-/// Who announces the address, or why nobody does.
-fn outcome(owner: &Owner) -> String {
-    match (&owner.owner, &owner.nobody) {
-        (Some(node), _) if owner.order.iter().any(|it| it.announces) => {
-            format!("{}: {node} announces it", owner.ip)
+/// Returns one line that names the node that announces the VIP, or the reason why no node does.
+fn format_outcome(report: &ElectionReport) -> String {
+    match (&report.owner, &report.no_owner_reason) {
+        (Some(node), _)
+            if report
+                .candidates
+                .iter()
+                .any(|candidate| candidate.announces) =>
+        {
+            format!("{}: {node} announces it", report.ip)
         }
-        (Some(node), _) => format!("{}: {node} would announce it", owner.ip),
-        (None, Some(why)) => format!("{}: no node announces it: {why}", owner.ip),
-        (None, None) => format!("{}: no node announces it", owner.ip),
+        (Some(node), _) => format!("{}: {node} would announce it", report.ip),
+        (None, Some(reason)) => format!("{}: no node announces it: {reason}", report.ip),
+        (None, None) => format!("{}: no node announces it", report.ip),
     }
 }
 
-/// Who announces the address, as the end of a sentence.
-pub(super) fn announcer(owner: &Owner) -> String {
-    match (&owner.owner, &owner.nobody) {
+/// Returns the phrase that follows "announced:" in `naru explain`: `by NODE`, or the reason why no
+/// node announces the VIP.
+pub(super) fn format_announced_by(report: &ElectionReport) -> String {
+    match (&report.owner, &report.no_owner_reason) {
         (Some(node), _) => format!("by {node}"),
-        (None, why) => {
-            let why = why.as_ref().map(|it| format!(": {it}"));
-            let why = why.unwrap_or_default();
-            format!("by no node, so clients on the LAN get no answer{why}")
+        (None, reason) => {
+            let reason = reason.as_ref().map(|reason| format!(": {reason}"));
+            let reason = reason.unwrap_or_default();
+            format!("by no node, so clients on the LAN get no answer{reason}")
         }
     }
 }
 
-/// An election in one sentence: who announces the address, and in which order the others would.
-pub(super) fn in_short(owner: &Owner) -> String {
-    let mut text = outcome(owner);
-    let others = owner
-        .order
+/// Summarizes an election in one line: the owner, followed by the other nodes in failover order.
+pub(super) fn format_summary(report: &ElectionReport) -> String {
+    let mut text = format_outcome(report);
+    let others = report
+        .candidates
         .iter()
-        .filter(|it| Some(&it.node) != owner.owner.as_ref());
-    for (index, it) in others.enumerate() {
+        .filter(|candidate| Some(&candidate.node) != report.owner.as_ref());
+    for (index, candidate) in others.enumerate() {
         text.push_str(if index == 0 { "; then " } else { ", " });
-        text.push_str(&it.node);
-        if let Some(why) = &it.why {
-            text.push_str(&format!(" (not now: {why})"));
+        text.push_str(&candidate.node);
+        if let Some(reason) = &candidate.explanation {
+            text.push_str(&format!(" (not now: {reason})"));
         }
     }
     text
 }
 
-/// Prints an election for people.
-pub(super) fn print(owner: &Owner) {
-    println!("{}", outcome(owner));
-    if owner.together.len() > 1 {
-        let all: Vec<_> = owner.together.iter().map(IpAddr::to_string).collect();
-        println!("stay together: {}", all.join(", "));
+/// Prints the election result with a table of all candidates.
+pub(super) fn print_report(report: &ElectionReport) {
+    println!("{}", format_outcome(report));
+    if report.group_addresses.len() > 1 {
+        let addresses: Vec<_> = report
+            .group_addresses
+            .iter()
+            .map(IpAddr::to_string)
+            .collect();
+        println!("stay together: {}", addresses.join(", "));
     }
-    if owner.services.is_empty() {
+    if report.services.is_empty() {
         println!("no known service has this address");
     } else {
-        println!("services: {}", owner.services.join(", "));
+        println!("services: {}", report.services.join(", "));
     }
     println!();
-    let mut rows = table(
+    let mut rows = new_table(
         &["RANK", "NODE", "PREFERENCE", "HASH", "ANNOUNCES", "WHY NOT"],
         9,
     );
-    for (rank, it) in (1..).zip(&owner.order) {
-        let rank: String = match it.objection {
+    for (rank, candidate) in (1..).zip(&report.candidates) {
+        let rank: String = match candidate.ineligible_reason {
             None => rank.to_string(),
             Some(_) => "-".to_owned(),
         };
         rows.add_row([
             rank,
-            it.node.clone(),
-            it.preference.to_string(),
-            it.hash.clone(),
-            if it.announces { "yes" } else { "no" }.to_owned(),
-            it.why.clone().unwrap_or_default(),
+            candidate.node.clone(),
+            candidate.preference.to_string(),
+            candidate.hash.clone(),
+            if candidate.announces { "yes" } else { "no" }.to_owned(),
+            candidate.explanation.clone().unwrap_or_default(),
         ]);
     }
-    table::print(&rows);
+    table::print_table(&rows);
 }

@@ -1,5 +1,5 @@
-//! The flags of `naru agent` that tie it to the objects of `deploy/`, and the steps around the
-//! agent's run that they cause.
+//! The flags of `naru agent` that refer to the Kubernetes objects in `deploy/`, and the setup and
+//! cleanup steps that they enable.
 
 use std::{
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
@@ -11,15 +11,15 @@ use lb_source::Source;
 
 use crate::{
     agent::{self, Options},
-    install::{ObjectName, gossip_key, removal::Removal},
+    install::{ObjectName, gossip_key, removal::UninstallWatcher},
     kube_proxy::{self, HEALTHZ_PORT, Mode},
 };
 
 #[derive(Clone, Debug, clap::Args)]
 #[group(skip)]
 pub(super) struct Args {
-    /// Also serve node ports and, with --cgroup, cluster IPs: true, false, or auto, which does so
-    /// while neither kube-proxy nor another replacement runs on this node
+    /// Also serve node ports and, with --cgroup, cluster IPs: true, false, or auto. With auto, Naru
+    /// serves them only while neither kube-proxy nor another replacement runs on this node
     #[arg(
         long,
         value_name = "WHEN",
@@ -40,39 +40,50 @@ pub(super) struct Args {
     daemonset: Option<ObjectName>,
 }
 
-/// Runs the agent. For a cluster, prepares its options first and cleans up after a removal.
-pub(super) async fn run(args: Args, mut options: Options, object: &[u8]) -> anyhow::Result<()> {
+/// Runs the agent. With a Kubernetes source, first fetches the gossip key and starts kube-proxy
+/// detection, and afterwards detaches if the DaemonSet was deleted.
+pub(super) async fn run_agent(
+    args: Args,
+    mut options: Options,
+    bpf_object: &[u8],
+) -> anyhow::Result<()> {
     let Source::Cluster(cluster) = &mut options.source else {
-        return agent::run(options, object).await;
+        return agent::run(options, bpf_object).await;
     };
     let removal = match args.daemonset {
-        Some(name) => Some(Removal::watch(cluster, name).await?),
+        Some(name) => Some(UninstallWatcher::start(cluster, name).await?),
         None => None,
     };
     if let (Some(secret), Some(gossip)) = (&args.gossip_secret, &mut options.gossip)
-        && !gossip.key.exists()
+        && !gossip.key_file.exists()
     {
-        gossip.key = gossip_key::fetch(cluster, secret, &options.run_dir).await?;
+        gossip.key_file = gossip_key::fetch_or_generate(cluster, secret, &options.run_dir).await?;
     }
     let (pin_dir, run_dir) = (options.datapath.pin_dir.clone(), options.run_dir.clone());
     let healthz = match args.replace_kube_proxy {
-        Mode::Auto => take_shared_healthz(&mut options.healthz),
+        Mode::Auto => take_shared_healthz(&mut options.healthz_address),
         Mode::True | Mode::False => Vec::new(),
     };
-    let bound = options.healthz.iter().chain(&options.metrics);
+    let bound = options
+        .healthz_address
+        .iter()
+        .chain(&options.metrics_address);
     let root_cgroup = || datapath::find_cgroup2(Path::new("/sys/fs/cgroup"));
     let node = kube_proxy::Node {
-        name: options.node.clone(),
+        name: options.node_name.clone(),
         state_dir: options.state_dir.clone(),
         cgroup: options.cgroup.clone().unwrap_or_else(root_cgroup),
         own_ports: bound.map(SocketAddr::port).collect(),
-        attached: datapath::is_attached(&pin_dir),
+        programs_attached: datapath::is_attached(&pin_dir),
     };
     let status = kube_proxy::start(args.replace_kube_proxy, node, cluster).await;
-    options.kube_proxy = Some(kube_proxy::Handle { status, healthz });
-    agent::run(options, object).await?;
+    options.kube_proxy = Some(kube_proxy::ServiceProxyHandle {
+        status,
+        healthz_addresses: healthz,
+    });
+    agent::run(options, bpf_object).await?;
     match removal {
-        Some(removal) => removal.finish(&pin_dir, &run_dir).await,
+        Some(removal) => removal.clean_up_if_uninstalled(&pin_dir, &run_dir).await,
         None => Ok(()),
     }
 }

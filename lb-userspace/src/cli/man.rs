@@ -1,4 +1,4 @@
-//! `naru man`: the manual pages, out of the help texts.
+//! `naru man`: generates the manual pages from the help texts.
 
 use std::{fs, path::Path, process::ExitCode};
 
@@ -6,23 +6,25 @@ use anyhow::Context;
 use clap::CommandFactory;
 use clap_mangen::Man;
 
-/// Writes a page for `naru` and one for each of its commands.
-pub(super) fn write(dir: &Path) -> anyhow::Result<ExitCode> {
+/// Writes a manual page for `naru` and for each visible subcommand into `dir`.
+pub(super) fn write_man_pages(dir: &Path) -> anyhow::Result<ExitCode> {
     let mut naru = super::Cli::command().disable_help_subcommand(true);
     naru.build();
-    let commands = naru.get_subcommands().filter(|it| !it.is_hide_set());
+    let commands = naru
+        .get_subcommands()
+        .filter(|command| !command.is_hide_set());
     for command in commands.chain([&naru]) {
         let man = Man::new(command.clone()).section("8").manual("Naru");
         let path = dir.join(man.get_filename());
-        fs::write(&path, page(&man)?).with_context(|| path.display().to_string())?;
+        fs::write(&path, render_page(&man)?).with_context(|| path.display().to_string())?;
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn page(man: &Man) -> anyhow::Result<String> {
+fn render_page(man: &Man) -> anyhow::Result<String> {
     let mut page = Vec::new();
     man.render(&mut page)?;
-    // Examples keep their lines.
+    // Turn off line filling (`.nf`), so that the examples keep their line breaks.
     let page = String::from_utf8(page)?;
     Ok(page.replace("\n.SH EXTRA\n", "\n.SH NOTES\n.nf\n"))
 }

@@ -1,4 +1,4 @@
-//! The command line: what `naru` understands, and what people get to see.
+//! The `naru` command line: argument parsing, dispatch to the subcommands, and output.
 
 mod agent;
 mod check;
@@ -30,11 +30,12 @@ use lb_node::datapath;
 use lb_source::{Source, flags::Vip, metallb::crd};
 use tracing_subscriber::EnvFilter;
 
-pub use self::complete::complete;
-use crate::control::{self, Question, Reply, Request, client::ClientError};
+pub use self::complete::complete_if_requested;
+use crate::control::{self, ExplainQuery, Reply, Request, client::ClientError};
 
-/// What the client of a cluster says of each attempt is told once, by whoever asked.
-const DEFAULT_LOG: &str = "info,kube_client=off,kube_runtime::watcher=error";
+/// Default log filter. It silences the kube crates' messages about each failed attempt, because the
+/// callers log those errors once.
+const DEFAULT_LOG_FILTER: &str = "info,kube_client=off,kube_runtime::watcher=error";
 
 const EXAMPLES: &str = "\
 Examples:
@@ -71,24 +72,24 @@ pub struct Cli {
     #[command(subcommand)]
     command: Command,
     #[command(flatten)]
-    dirs: dirs::Dirs,
+    dirs: dirs::AgentDirs,
 }
 
-/// How to print a reply.
+/// The output format of a command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-enum Format {
-    /// For people.
+enum OutputFormat {
+    /// A human-readable table.
     #[default]
     Table,
-    /// For programs.
+    /// Machine-readable JSON.
     Json,
 }
 
 #[derive(Debug, clap::Args)]
-struct Output {
+struct OutputArgs {
     /// Print a table or JSON
     #[arg(short, long, value_name = "FORMAT", default_value = "table")]
-    output: Format,
+    output: OutputFormat,
 }
 
 #[derive(Debug, Subcommand)]
@@ -113,24 +114,24 @@ Examples:
         #[arg(long)]
         strict: bool,
         #[command(flatten)]
-        output: Output,
+        output: OutputArgs,
     },
     /// Show the agent's state: problems, interfaces, announced addresses, packets by verdict
     Status(status::Args),
-    /// Show the routers that this node speaks BGP to, and how many routes they have from it
-    Bgp(Output),
-    /// List the services, with their counters
-    Services(Output),
+    /// Show this node's BGP sessions, and how many routes it advertises to each peer
+    Bgp(OutputArgs),
+    /// List the services, with their traffic counters
+    Services(OutputArgs),
     /// List the backends, with their health, mode and counters
     #[command(after_help = "\
 CONDITION is what the source says, unless a health check failed or the backend is drained. HEALTH is
 the result of Naru's own health check; - means that there is none.
 The counters are those of an address and port. Services with the same backend share them. Replies in
 mode dsr do not pass this node, and are not counted.")]
-    Backends(Output),
+    Backends(OutputArgs),
     /// Show services, backends, owners and verdicts live in the terminal
     Top(top::Args),
-    /// List the recorded flows
+    /// List the entries of the flow table
     #[command(after_help = "\
 Naru records a flow only if the Maglev table alone cannot find its backend. These are recorded:
   - flows of round-robin services, and of services with session affinity
@@ -144,11 +145,11 @@ Examples:
   naru flows --limit 20
   naru flows -o json")]
     Flows {
-        /// Show at most this many
+        /// Show at most this many flows
         #[arg(long, value_name = "N", default_value_t = 1000)]
         limit: usize,
         #[command(flatten)]
-        output: Output,
+        output: OutputArgs,
     },
     /// Show what happens to a client's packet, by running the loaded program on it
     #[command(after_help = "\
@@ -168,7 +169,7 @@ Examples:
         #[arg(long, value_name = "IF")]
         interface: Option<String>,
         #[command(flatten)]
-        output: Output,
+        output: OutputArgs,
     },
     /// Send no new flows to a backend; its existing flows continue
     #[command(after_help = "\
@@ -183,15 +184,15 @@ Examples:
   naru drain 10.0.0.11 --undo")]
     Drain {
         /// Address and port, address, or name of a pod
-        #[arg(add = ArgValueCompleter::new(complete::backends))]
+        #[arg(add = ArgValueCompleter::new(complete::complete_backends))]
         backend: String,
         /// Put the backend back into service
         #[arg(long)]
         undo: bool,
         #[command(flatten)]
-        output: Output,
+        output: OutputArgs,
     },
-    /// List the address pools and who uses their addresses
+    /// List the address pools and the Services that use their addresses
     #[command(after_help = "\
 Examples:
   naru pools                                   the pools of the running agent
@@ -201,9 +202,9 @@ Examples:
         #[arg(long, value_name = "DIR")]
         manifests: Option<PathBuf>,
         #[command(flatten)]
-        output: Output,
+        output: OutputArgs,
     },
-    /// Show which node announces a virtual IP, which nodes come next, and why
+    /// Show which node announces a virtual IP, and the election order of the other nodes
     Owner(owner::Args),
     /// Convert the ConfigMap of MetalLB 0.12 and older into custom resources
     #[command(after_help = "\
@@ -226,60 +227,63 @@ Examples:
     /// Print completions for a shell
     #[command(after_help = "Example:\n  naru completions bash > /etc/bash_completion.d/naru")]
     Completions {
-        /// The shell
+        /// The shell to generate completions for
         shell: Shell,
     },
-    /// Write the manual pages, for those who make packages
+    /// Generate the manual pages, for packaging
     #[command(hide = true)]
     Man {
-        /// The directory to write them to
+        /// The directory in which to write the manual pages
         dir: PathBuf,
     },
 }
 
-/// Runs what the command line asks for; `object` is the kernel program, compiled. Errors are printed;
-/// the exit status tells.
-pub fn run(cli: Cli, object: &[u8]) -> ExitCode {
-    let stays = match &cli.command {
+/// Runs the selected subcommand and returns its exit status. Errors are printed to standard error.
+/// `bpf_object` is the compiled kernel program.
+pub fn run(cli: Cli, bpf_object: &[u8]) -> ExitCode {
+    let is_long_running = match &cli.command {
         Command::Agent(_) | Command::Controller(_) => true,
         Command::Top(args) => !args.once,
         _ => false,
     };
-    if !stays {
-        // `naru flows | head` ends as it would with any other tool.
+    if !is_long_running {
+        // Restore the default SIGPIPE action, so that `naru flows | head` exits quietly like other
+        // Unix tools.
         sigpipe::reset();
     }
     let run_dir = cli.dirs.run_dir();
     let outcome = match cli.command {
-        Command::Agent(args) => agent::run(*args, cli.dirs, object),
+        Command::Agent(args) => agent::run(*args, cli.dirs, bpf_object),
         Command::Controller(args) => controller::run(args),
         Command::Check {
             path,
             strict,
             output,
-        } => Ok(check(path, strict, output.output)),
+        } => Ok(run_check(path, strict, output.output)),
         Command::Pools {
             manifests: Some(dir),
             output,
-        } => pools::offline(dir, output.output),
-        Command::Pools { output, .. } => ask(run_dir, &Request::Pools, output.output),
+        } => pools::print_pools_from_manifests(dir, output.output),
+        Command::Pools { output, .. } => query_and_print(run_dir, &Request::Pools, output.output),
         Command::Owner(args) => owner::run(args, run_dir),
-        Command::Convert { file } => pools::convert(&file),
-        Command::Crds => crds(),
-        Command::Detach => detach(run_dir, &cli.dirs.pin_dir),
-        Command::Completions { shell } => complete::script(shell),
-        Command::Man { dir } => man::write(&dir),
+        Command::Convert { file } => pools::convert_configmap(&file),
+        Command::Crds => print_crds(),
+        Command::Detach => run_detach(run_dir, &cli.dirs.pin_dir),
+        Command::Completions { shell } => complete::print_registration_script(shell),
+        Command::Man { dir } => man::write_man_pages(&dir),
         Command::Status(args) => status::run(&args, &cli.dirs),
-        Command::Bgp(output) => bgp(run_dir, output.output),
-        Command::Services(output) => ask(run_dir, &Request::Services, output.output),
-        Command::Backends(output) => ask(run_dir, &Request::Backends, output.output),
+        Command::Bgp(output) => run_bgp(run_dir, output.output),
+        Command::Services(output) => query_and_print(run_dir, &Request::Services, output.output),
+        Command::Backends(output) => query_and_print(run_dir, &Request::Backends, output.output),
         Command::Top(args) => top::run(&args, run_dir),
-        Command::Flows { limit, output } => ask(run_dir, &Request::Flows(limit), output.output),
+        Command::Flows { limit, output } => {
+            query_and_print(run_dir, &Request::Flows(limit), output.output)
+        }
         Command::Drain {
             backend,
             undo,
             output,
-        } => ask(run_dir, &Request::Drain { backend, undo }, output.output),
+        } => query_and_print(run_dir, &Request::Drain { backend, undo }, output.output),
         Command::Explain {
             client,
             frontend,
@@ -288,37 +292,38 @@ pub fn run(cli: Cli, object: &[u8]) -> ExitCode {
         } => {
             let Vip(frontend) = frontend;
             let protocol: Protocol = frontend.protocol;
-            let question = Question {
+            let query = ExplainQuery {
                 client,
                 frontend: frontend.addr,
                 protocol,
                 interface,
             };
-            explain(run_dir, question, output.output)
+            run_explain(run_dir, query, output.output)
         }
     };
     outcome.unwrap_or_else(|error| {
         eprintln!("naru: {error:#}");
         match error.downcast_ref() {
             Some(ClientError::NotRunning { .. }) => ExitCode::from(3),
-            _ if agent::is_final(&error) => ExitCode::from(agent::FINAL),
+            _ if agent::is_permanent_error(&error) => ExitCode::from(agent::EXIT_PERMANENT_ERROR),
             _ => ExitCode::FAILURE,
         }
     })
 }
 
-/// Whether to colour what goes to standard error (https://no-color.org).
-fn has_colours(is_terminal: bool, no_color: Option<OsString>) -> bool {
-    is_terminal && no_color.is_none_or(|it| it.is_empty())
+/// Decides whether to use colours on standard error, honouring `NO_COLOR` (https://no-color.org).
+fn should_use_colours(is_terminal: bool, no_color: Option<OsString>) -> bool {
+    is_terminal && no_color.is_none_or(|value| value.is_empty())
 }
 
-/// Logs to standard error, what RUST_LOG says or else this.
-fn log_to_stderr(default: &str) {
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(default));
+/// Sets up logging to standard error, filtered by `RUST_LOG` or else by `default_filter`.
+fn init_logging(default_filter: &str) {
+    let filter =
+        EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(default_filter));
     tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_target(false)
-        .with_ansi(has_colours(
+        .with_ansi(should_use_colours(
             std::io::stderr().is_terminal(),
             std::env::var_os("NO_COLOR"),
         ))
@@ -326,43 +331,54 @@ fn log_to_stderr(default: &str) {
         .init();
 }
 
-fn bgp(run_dir: &Path, format: Format) -> anyhow::Result<ExitCode> {
-    match control::client::call(run_dir, &Request::Status)? {
-        Reply::Status(status) => show::routers(&status.routers, format)?,
-        reply => show::reply(&reply, format)?,
+fn run_bgp(run_dir: &Path, format: OutputFormat) -> anyhow::Result<ExitCode> {
+    match control::client::send_request(run_dir, &Request::Status)? {
+        Reply::Status(status) => show::print_bgp_sessions(&status.bgp_sessions, format)?,
+        reply => show::print_reply(&reply, format)?,
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn ask(run_dir: &Path, request: &Request, format: Format) -> anyhow::Result<ExitCode> {
-    let reply = control::client::call(run_dir, request)?;
-    show::reply(&reply, format)?;
+fn query_and_print(
+    run_dir: &Path,
+    request: &Request,
+    format: OutputFormat,
+) -> anyhow::Result<ExitCode> {
+    let reply = control::client::send_request(run_dir, request)?;
+    show::print_reply(&reply, format)?;
     Ok(ExitCode::SUCCESS)
 }
 
-fn explain(run_dir: &Path, question: Question, format: Format) -> anyhow::Result<ExitCode> {
-    let ip = question.frontend.ip();
-    let exit = ask(run_dir, &Request::Explain(question), format)?;
-    if format == Format::Table
+fn run_explain(
+    run_dir: &Path,
+    query: ExplainQuery,
+    format: OutputFormat,
+) -> anyhow::Result<ExitCode> {
+    let ip = query.frontend.ip();
+    let exit = query_and_print(run_dir, &Request::Explain(query), format)?;
+    if format == OutputFormat::Table
         && let Reply::Owner(owner) =
-            control::client::call(run_dir, &Request::Owner { ip, nodes: None })?
+            control::client::send_request(run_dir, &Request::Owner { ip, nodes: None })?
         && !owner.services.is_empty()
     {
-        println!("announced: {}", election_report::announcer(&owner));
+        println!(
+            "announced: {}",
+            election_report::format_announced_by(&owner)
+        );
     }
     Ok(exit)
 }
 
-fn crds() -> anyhow::Result<ExitCode> {
-    print!("{}", crd::yaml()?);
+fn print_crds() -> anyhow::Result<ExitCode> {
+    print!("{}", crd::definitions_yaml()?);
     Ok(ExitCode::SUCCESS)
 }
 
-fn check(path: PathBuf, strict: bool, format: Format) -> ExitCode {
-    let report = check::check(&Source::at(path));
+fn run_check(path: PathBuf, strict: bool, format: OutputFormat) -> ExitCode {
+    let report = check::check_source(&Source::from_path(path));
     match format {
-        Format::Table => print!("{report}"),
-        Format::Json => println!("{}", report.json()),
+        OutputFormat::Table => print!("{report}"),
+        OutputFormat::Json => println!("{}", report.to_json()),
     }
     match report.is_valid() {
         false => ExitCode::FAILURE,
@@ -371,9 +387,9 @@ fn check(path: PathBuf, strict: bool, format: Format) -> ExitCode {
     }
 }
 
-fn detach(run_dir: &Path, pin_dir: &Path) -> anyhow::Result<ExitCode> {
-    // A running agent would go on announcing addresses that nothing serves any more.
-    let _lock = control::server::RunDir::lock(run_dir)?;
+fn run_detach(run_dir: &Path, pin_dir: &Path) -> anyhow::Result<ExitCode> {
+    // Fail if an agent is running, because it would keep announcing VIPs that are no longer served.
+    let _lock = control::server::RunDirLock::lock(run_dir)?;
     let removed = datapath::detach(pin_dir)?;
     if removed.is_empty() {
         println!("nothing is attached: no pins in {}", pin_dir.display());
@@ -393,7 +409,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_terminal_gets_colours_and_none_where_no_color_says_something() {
+    fn colours_are_used_only_on_a_terminal_with_no_color_unset_or_empty() {
         let cases = [
             (true, None, true),
             (true, Some(""), true),
@@ -401,7 +417,10 @@ mod tests {
             (false, None, false),
         ];
         for (is_terminal, no_color, expected) in cases {
-            assert_eq!(has_colours(is_terminal, no_color.map(Into::into)), expected);
+            assert_eq!(
+                should_use_colours(is_terminal, no_color.map(Into::into)),
+                expected
+            );
         }
     }
 }

@@ -1,15 +1,16 @@
-//! `naru owner`: who announces an address, asked of the agent or worked out here.
+//! `naru owner`: shows which node announces a VIP, by querying the agent or by running the election
+//! offline.
 
 use std::{collections::BTreeMap, net::IpAddr, path::PathBuf, process::ExitCode};
 
-use lb_model::Desired;
+use lb_model::DesiredState;
 use lb_source::Source;
 
-use super::{Output, ask, show};
+use super::{OutputArgs, query_and_print, show};
 use crate::{
-    control::{Owner, Reply, Request},
-    election::{self, Field, Standing, Subject},
-    ipam::{self, Authority, Ledger},
+    control::{ElectionReport, Reply, Request},
+    election::{self, ElectionContext, MemberElectionState, VipGroup},
+    ipam::{self, Allocator, Ledger},
 };
 
 const EXAMPLES: &str = "\
@@ -28,30 +29,30 @@ Examples:
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct Args {
-    /// The address
+    /// The virtual IP to look up
     ip: IpAddr,
-    /// Elect among these nodes, instead of those that are up
+    /// Run the election among these nodes, instead of the live nodes
     #[arg(long, value_name = "NODE", value_delimiter = ',')]
     nodes: Option<Vec<String>>,
     /// Read a directory of Kubernetes YAML instead of asking the agent. Without --nodes, all its
     /// Node objects take part
     #[arg(long, value_name = "DIR")]
     manifests: Option<PathBuf>,
-    /// Use only the names of the nodes, and ask no agent
+    /// Rank the nodes by their names alone, without querying an agent
     #[arg(long, requires = "nodes", conflicts_with = "manifests")]
     offline: bool,
-    /// With --manifests: assume that the agents run with this flag
+    /// With --manifests: assume that the agents run with --ignore-exclude-lb
     #[arg(long, requires = "manifests")]
     ignore_exclude_lb: bool,
     #[command(flatten)]
-    output: Output,
+    output: OutputArgs,
 }
 
-/// Asks the agent, or works it out.
+/// Prints the election result for a VIP, either from the agent or computed offline.
 ///
 /// # Errors
-/// Where no agent answers, or the manifests are refused.
-pub(super) fn run(args: Args, state_dir: &std::path::Path) -> anyhow::Result<ExitCode> {
+/// Fails if no agent replies, or if the manifests are invalid.
+pub(super) fn run(args: Args, run_dir: &std::path::Path) -> anyhow::Result<ExitCode> {
     let Args {
         ip,
         nodes,
@@ -62,38 +63,43 @@ pub(super) fn run(args: Args, state_dir: &std::path::Path) -> anyhow::Result<Exi
     } = args;
     let desired = match manifests {
         Some(dir) => {
-            let wanted = Source::Manifests(dir).load()?.desired;
-            ipam::assign(&wanted, &Ledger::default(), Authority::This).desired
+            let unassigned = Source::Manifests(dir).load()?.desired;
+            ipam::assign(&unassigned, &Ledger::default(), Allocator::Standalone).desired
         }
-        None if offline => Desired::default(),
-        None => return ask(state_dir, &Request::Owner { ip, nodes }, output.output),
+        None if offline => DesiredState::default(),
+        None => return query_and_print(run_dir, &Request::Owner { ip, nodes }, output.output),
     };
     let nodes = nodes.unwrap_or_else(|| desired.nodes.keys().cloned().collect());
     anyhow::ensure!(
         !nodes.is_empty(),
         "the manifests have no Node objects: name the nodes with --nodes"
     );
-    let owner = of(ip, &nodes, &desired, ignore_exclude_lb);
-    show::reply(&Reply::Owner(owner), output.output)?;
+    let report = simulate_election(ip, &nodes, &desired, ignore_exclude_lb);
+    show::print_reply(&Reply::Owner(report), output.output)?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// The election among these nodes, if all were there and well.
-fn of(ip: IpAddr, nodes: &[String], desired: &Desired, ignore_excluded: bool) -> Owner {
-    let members: BTreeMap<String, Standing> = nodes
+/// Runs the election for `ip` among `nodes`, assuming that all of them are live and healthy.
+fn simulate_election(
+    ip: IpAddr,
+    nodes: &[String],
+    desired: &DesiredState,
+    ignore_exclude_label: bool,
+) -> ElectionReport {
+    let members: BTreeMap<String, MemberElectionState> = nodes
         .iter()
-        .map(|it| (it.clone(), Standing::default()))
+        .map(|name| (name.clone(), MemberElectionState::default()))
         .collect();
-    let field = Field {
+    let context = ElectionContext {
         members: &members,
         nodes: &desired.nodes,
         sticky: false,
-        ignore_excluded,
+        ignore_exclude_label,
     };
-    let subject = election::subjects(desired).remove(&ip);
-    let elected = match &subject {
-        Some(subject) => election::elect(subject, &field),
-        None => election::elect(&Subject::bare(ip), &field),
+    let group = election::vip_groups(desired).remove(&ip);
+    let outcome = match &group {
+        Some(group) => election::elect_owner(group, &context),
+        None => election::elect_owner(&VipGroup::from_address(ip), &context),
     };
-    Owner::new(ip, subject.as_ref(), &elected)
+    ElectionReport::new(ip, group.as_ref(), &outcome)
 }

@@ -1,4 +1,4 @@
-//! `naru convert` and `naru pools --manifests`: what needs no agent.
+//! `naru convert` and `naru pools --manifests`, the pool commands that need no agent.
 
 use std::{
     io::{self, Read, Write},
@@ -9,17 +9,18 @@ use std::{
 use anyhow::Context;
 use lb_source::{Source, metallb::convert as metallb, text};
 
-use super::{Format, show};
+use super::{OutputFormat, show};
 use crate::{
     control::{Pools, Reply},
-    ipam::{self, Authority, Ledger},
+    ipam::{self, Allocator, Ledger},
 };
 
-/// Converts a file, or standard input for `-`.
+/// Converts a legacy MetalLB ConfigMap into custom resources and prints them. Reads standard input
+/// if `file` is `-`.
 ///
 /// # Errors
-/// Where it cannot be read, or is refused.
-pub(super) fn convert(file: &Path) -> anyhow::Result<ExitCode> {
+/// Fails if the input cannot be read or is invalid.
+pub(super) fn convert_configmap(file: &Path) -> anyhow::Result<ExitCode> {
     let (name, text) = if file == Path::new("-") {
         let mut bytes = Vec::new();
         let input = io::stdin().lock().read_to_end(&mut bytes);
@@ -28,12 +29,12 @@ pub(super) fn convert(file: &Path) -> anyhow::Result<ExitCode> {
         ("standard input".to_owned(), text)
     } else {
         let name = file.display().to_string();
-        let text = text::contents(file)
+        let text = text::read_text_file(file)
             .with_context(|| format!("{name} cannot be read; name a file of UTF-8 text"))?;
         (name, text)
     };
-    let converted = metallb::file(&name, &text)?;
-    for note in &converted.notes {
+    let converted = metallb::convert_file(&name, &text)?;
+    for note in &converted.warnings {
         eprintln!("note: {note}");
     }
     let mut out = io::stdout().lock();
@@ -43,14 +44,17 @@ pub(super) fn convert(file: &Path) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Shows what the pools of a directory would give to its services, if none had an address
-/// but by its own word.
+/// Prints the addresses that the pools in a manifest directory would assign to its Services. Only
+/// addresses written in the manifests count as already assigned.
 ///
 /// # Errors
-/// Where the manifests are refused.
-pub(super) fn offline(dir: PathBuf, format: Format) -> anyhow::Result<ExitCode> {
+/// Fails if the manifests are invalid.
+pub(super) fn print_pools_from_manifests(
+    dir: PathBuf,
+    format: OutputFormat,
+) -> anyhow::Result<ExitCode> {
     let loaded = Source::Manifests(dir).load()?;
-    let assignment = ipam::assign(&loaded.desired, &Ledger::default(), Authority::This);
-    show::reply(&Reply::Pools(Pools::from(&assignment)), format)?;
+    let assignment = ipam::assign(&loaded.desired, &Ledger::default(), Allocator::Standalone);
+    show::print_reply(&Reply::Pools(Pools::from(&assignment)), format)?;
     Ok(ExitCode::SUCCESS)
 }

@@ -1,24 +1,24 @@
-//! Replies of the agent as tables for people or JSON for programs.
+//! Prints the agent's replies as tables or as JSON.
 
 use std::collections::BTreeMap;
 
 use super::{
-    Format, election_report,
-    table::{print, table},
+    OutputFormat, election_report,
+    table::{new_table, print_table},
 };
 use crate::{
     bgp::SessionStatus,
     control::{
-        Backend, Drained, Explanation, Flows, Health, Members, Pools, Reply, Service, Status,
-        Traffic,
+        Backend, DrainResult, Explanation, Flows, GossipStatus, Health, Pools, Reply, Service,
+        Status, TrafficCounters,
     },
-    ipam::{Count, PoolUse},
-    observe::dashboard::format::{counted, source_state, span},
+    ipam::{AddressCount, PoolUsage},
+    observe::dashboard::format::{format_count, format_duration, format_source_state},
 };
 
-/// Prints a reply.
-pub(super) fn reply(reply: &Reply, format: Format) -> anyhow::Result<()> {
-    if format == Format::Json {
+/// Prints a reply from the agent in the given output format.
+pub(super) fn print_reply(reply: &Reply, format: OutputFormat) -> anyhow::Result<()> {
+    if format == OutputFormat::Json {
         let json = match reply {
             Reply::Status(status) => serde_json::to_string_pretty(status),
             Reply::Services(services) => serde_json::to_string_pretty(services),
@@ -39,30 +39,30 @@ pub(super) fn reply(reply: &Reply, format: Format) -> anyhow::Result<()> {
         Reply::Services(services) => print_services(services),
         Reply::Backends(backends) => print_backends(backends),
         Reply::Pools(pools) => print_pools(pools),
-        Reply::Owner(it) => election_report::print(it),
+        Reply::Owner(report) => election_report::print_report(report),
         Reply::Flows(flows) => print_flows(flows),
-        // Nothing prints them alone.
+        // Only shell completion requests connection counts, so they have no table.
         Reply::Connections(_) => {}
         Reply::Explain(explanation) => print_explanation(explanation),
-        Reply::Drained(drained) => print_drained(drained),
+        Reply::Drained(drained) => print_drain_result(drained),
         Reply::Failed(reason) => println!("{reason}"),
     }
     Ok(())
 }
 
 fn print_status(status: &Status) {
-    for trouble in &status.troubles {
-        println!("TROUBLE: {}", trouble.text);
+    for problem in &status.problems {
+        println!("TROUBLE: {}", problem.message);
     }
     println!(
         "naru {} on {}, pid {}, up {}",
         status.version,
         status.node,
         status.pid,
-        span(status.uptime)
+        format_duration(status.uptime)
     );
-    let state = source_state(&status.source);
-    println!("source: {}, {state}", status.source.from);
+    let state = format_source_state(&status.source);
+    println!("source: {}, {state}", status.source.description);
     for problem in &status.source.problems {
         println!("  problem: {problem}");
     }
@@ -71,8 +71,8 @@ fn print_status(status: &Status) {
     }
     println!(
         "in force: {}, {}; pinned in {} (ABI {})",
-        counted(status.services as u64, "service port"),
-        counted(status.backends as u64, "backend"),
+        format_count(status.service_count as u64, "service port"),
+        format_count(status.backend_count as u64, "backend"),
         status.pin_dir.display(),
         status.abi
     );
@@ -86,13 +86,17 @@ fn print_status(status: &Status) {
     if !status.drained.is_empty() {
         println!("drained by hand: {}", status.drained.join(", "));
     }
-    let told = |warning: &String| {
+    let is_shown_as_problem = |warning: &String| {
         status
-            .troubles
+            .problems
             .iter()
-            .any(|it| it.text.starts_with(warning))
+            .any(|problem| problem.message.starts_with(warning))
     };
-    for warning in status.warnings.iter().filter(|it| !told(it)) {
+    for warning in status
+        .warnings
+        .iter()
+        .filter(|warning| !is_shown_as_problem(warning))
+    {
         println!("WARNING: {warning}");
     }
     for name in &status.missing_interfaces {
@@ -100,19 +104,24 @@ fn print_status(status: &Status) {
     }
 
     println!();
-    let mut interfaces = table(&["INTERFACE", "INDEX", "XDP", "TC"], 9);
-    for it in &status.attachments {
-        let index = it.ifindex.to_string();
-        interfaces.add_row([&it.interface, &index, it.xdp(), it.tc.name()]);
+    let mut interfaces = new_table(&["INTERFACE", "INDEX", "XDP", "TC"], 9);
+    for attachment in &status.attachments {
+        let index = attachment.ifindex.to_string();
+        interfaces.add_row([
+            &attachment.interface,
+            &index,
+            attachment.xdp_mode_name(),
+            attachment.tc.name(),
+        ]);
     }
-    print(&interfaces);
-    print_pods(&status.pods);
+    print_table(&interfaces);
+    print_pod_interfaces(&status.pod_interfaces);
     if let Some(gossip) = &status.gossip {
         print_members(gossip);
     }
     if !status.announced.is_empty() {
         println!();
-        let head = &[
+        let header = &[
             "VIP",
             "INTERFACE",
             "STATE",
@@ -121,72 +130,75 @@ fn print_status(status: &Status) {
             "GRATUITOUS",
             "CONFLICTS",
         ];
-        let mut announced = table(head, 3);
-        for it in &status.announced {
+        let mut announced = new_table(header, 3);
+        for entry in &status.announced {
             announced.add_row([
-                it.vip.to_string(),
-                it.interface.clone(),
-                it.state.clone(),
-                it.requests_received.to_string(),
-                it.responses_sent.to_string(),
-                it.gratuitous_sent.to_string(),
-                it.conflicts.to_string(),
+                entry.vip.to_string(),
+                entry.interface.clone(),
+                entry.state.clone(),
+                entry.requests_received.to_string(),
+                entry.responses_sent.to_string(),
+                entry.gratuitous_sent.to_string(),
+                entry.conflicts.to_string(),
             ]);
         }
-        print(&announced);
+        print_table(&announced);
     }
-    if !status.routers.is_empty() {
+    if !status.bgp_sessions.is_empty() {
         println!();
-        print_routers(&status.routers);
+        print_bgp_table(&status.bgp_sessions);
     }
     if !status.verdicts.is_empty() {
         println!();
-        let mut verdicts = table(&["HOOK", "VERDICT", "PACKETS", "BYTES"], 2);
-        for it in &status.verdicts {
+        let mut verdicts = new_table(&["HOOK", "VERDICT", "PACKETS", "BYTES"], 2);
+        for count in &status.verdicts {
             verdicts.add_row([
-                &it.hook,
-                &it.verdict,
-                &it.packets.to_string(),
-                &it.bytes.to_string(),
+                &count.hook,
+                &count.verdict,
+                &count.packets.to_string(),
+                &count.bytes.to_string(),
             ]);
         }
-        print(&verdicts);
+        print_table(&verdicts);
     }
 }
 
-/// Prints how sessions with routers stand.
-pub(super) fn routers(routers: &[SessionStatus], format: Format) -> anyhow::Result<()> {
+/// Prints the status of the BGP sessions in the given output format.
+pub(super) fn print_bgp_sessions(
+    sessions: &[SessionStatus],
+    format: OutputFormat,
+) -> anyhow::Result<()> {
     match format {
-        Format::Json => println!("{}", serde_json::to_string_pretty(routers)?),
-        Format::Table if routers.is_empty() => println!("this node speaks to no router"),
-        Format::Table => print_routers(routers),
+        OutputFormat::Json => println!("{}", serde_json::to_string_pretty(sessions)?),
+        OutputFormat::Table if sessions.is_empty() => println!("this node has no BGP peers"),
+        OutputFormat::Table => print_bgp_table(sessions),
     }
     Ok(())
 }
 
-fn print_routers(routers: &[SessionStatus]) {
-    let mut sessions = table(&["ROUTER", "ADDRESS", "BGP", "ROUTES"], 3);
-    for it in routers {
-        let state = if it.established {
+fn print_bgp_table(sessions: &[SessionStatus]) {
+    let mut rows = new_table(&["ROUTER", "ADDRESS", "BGP", "ROUTES"], 3);
+    for session in sessions {
+        let state = if session.established {
             "established"
         } else {
             "down"
         };
-        let state = format!("{state} since {}", span(it.since));
-        let routes = it.routes.to_string();
-        let vrf = it.vrf.as_ref().map(|it| format!(" vrf {it}"));
-        let address = it.address.clone() + &vrf.unwrap_or_default();
-        sessions.add_row([&it.name, &address, &state, &routes]);
+        let state = format!("{state} since {}", format_duration(session.state_age_secs));
+        let routes = session.advertised_routes.to_string();
+        let vrf = session.vrf.as_ref().map(|vrf| format!(" vrf {vrf}"));
+        let address = session.address.clone() + &vrf.unwrap_or_default();
+        rows.add_row([&session.name, &address, &state, &routes]);
     }
-    print(&sessions);
-    for it in routers {
-        if let Some(error) = &it.error {
-            println!("{}: {error}", it.name);
+    print_table(&rows);
+    for session in sessions {
+        if let Some(error) = &session.error {
+            println!("{}: {error}", session.name);
         }
     }
 }
 
-fn traffic(traffic: &Traffic) -> [String; 5] {
+fn traffic_cells(traffic: &TrafficCounters) -> [String; 5] {
     [
         traffic.flows,
         traffic.packets_in,
@@ -197,44 +209,47 @@ fn traffic(traffic: &Traffic) -> [String; 5] {
     .map(|n| n.to_string())
 }
 
-const TRAFFIC: [&str; 5] = ["FLOWS", "PKTS-IN", "BYTES-IN", "PKTS-OUT", "BYTES-OUT"];
+const TRAFFIC_COLUMNS: [&str; 5] = ["FLOWS", "PKTS-IN", "BYTES-IN", "PKTS-OUT", "BYTES-OUT"];
 
 fn print_services(services: &[Service]) {
     if services.is_empty() {
         println!("no services");
         return;
     }
-    let head = [
+    let header = [
         &["SERVICE", "FRONTENDS", "ALGORITHM", "SLOTS", "BACKENDS"][..],
-        &TRAFFIC,
+        &TRAFFIC_COLUMNS,
     ]
     .concat();
-    let mut table = table(&head, 3);
-    for it in services {
+    let mut table = new_table(&header, 3);
+    for service in services {
         let row = [
-            it.name.clone(),
-            frontends(it),
-            it.algorithm.clone(),
-            it.slots.to_string(),
-            it.backends.to_string(),
+            service.name.clone(),
+            format_frontends(service),
+            service.algorithm.clone(),
+            service.slot_count.to_string(),
+            service.ready_backends.to_string(),
         ];
-        table.add_row(row.into_iter().chain(traffic(&it.traffic)));
+        table.add_row(row.into_iter().chain(traffic_cells(&service.traffic)));
     }
-    print(&table);
-    for it in services {
-        if let Some(why) = &it.without_address {
-            println!("{} has no address: {why}", it.name);
+    print_table(&table);
+    for service in services {
+        if let Some(reason) = &service.no_address_reason {
+            println!("{} has no address: {reason}", service.name);
         }
     }
 }
 
-/// Where a service is reached, in one line.
-pub(super) fn frontends(it: &Service) -> String {
-    let internal = it.internal.iter().map(|it| format!("{it} (internal)"));
-    let all: Vec<_> = it.frontends.iter().cloned().chain(internal).collect();
-    match all.as_slice() {
+/// Formats all frontends of a service on one line.
+pub(super) fn format_frontends(service: &Service) -> String {
+    let internal = service
+        .internal_frontends
+        .iter()
+        .map(|frontend| format!("{frontend} (internal)"));
+    let frontends: Vec<_> = service.frontends.iter().cloned().chain(internal).collect();
+    match frontends.as_slice() {
         [] => "-".to_owned(),
-        all => all.join(", "),
+        frontends => frontends.join(", "),
     }
 }
 
@@ -243,7 +258,7 @@ fn print_backends(backends: &[Backend]) {
         println!("no backends");
         return;
     }
-    let first = &[
+    let leading_columns = &[
         "SERVICE",
         "ADDRESS",
         "NAME",
@@ -253,28 +268,32 @@ fn print_backends(backends: &[Backend]) {
         "HEALTH",
         "WEIGHT",
     ][..];
-    let mut table = table(&[first, &TRAFFIC].concat(), 7);
-    for it in backends {
+    let mut table = new_table(&[leading_columns, &TRAFFIC_COLUMNS].concat(), 7);
+    for backend in backends {
         let row = [
-            it.service.clone(),
-            it.address.to_string(),
-            it.name.clone().unwrap_or_else(|| "-".to_owned()),
-            it.node.clone().unwrap_or_else(|| "-".to_owned()),
-            it.mode.clone(),
-            it.condition.clone(),
-            it.health.as_ref().map_or_else(|| "-".to_owned(), health),
-            it.weight.to_string(),
+            backend.service.clone(),
+            backend.address.to_string(),
+            backend.name.clone().unwrap_or_else(|| "-".to_owned()),
+            backend.node.clone().unwrap_or_else(|| "-".to_owned()),
+            backend.mode.clone(),
+            backend.condition.clone(),
+            backend
+                .health
+                .as_ref()
+                .map_or_else(|| "-".to_owned(), format_health),
+            backend.weight.to_string(),
         ];
-        table.add_row(row.into_iter().chain(traffic(&it.traffic)));
+        table.add_row(row.into_iter().chain(traffic_cells(&backend.traffic)));
     }
-    print(&table);
+    print_table(&table);
 }
 
-/// How packets get to pods of this node.
-fn print_pods(pods: &BTreeMap<String, Option<String>>) {
-    let past = pods.values().filter(|it| it.is_none()).count();
-    if past > 0 {
-        println!("\npackets go past the network stack to pods on {past} interfaces");
+/// Prints whether packets to local pods bypass the network stack, and the reason for each interface
+/// where they do not.
+fn print_pod_interfaces(pods: &BTreeMap<String, Option<String>>) {
+    let bypassed = pods.values().filter(|reason| reason.is_none()).count();
+    if bypassed > 0 {
+        println!("\npackets go past the network stack to pods on {bypassed} interfaces");
     }
     for (name, reason) in pods {
         if let Some(reason) = reason {
@@ -283,21 +302,25 @@ fn print_pods(pods: &BTreeMap<String, Option<String>>) {
     }
 }
 
-fn print_members(gossip: &Members) {
+fn print_members(gossip: &GossipStatus) {
     println!();
-    let mut members = table(&["NODE", "GOSSIP", "STATE", "ANNOUNCES"], 9);
-    for (name, it) in &gossip.members {
-        let announces: Vec<_> = it.announces.iter().map(ToString::to_string).collect();
-        let address = it.address.to_string();
-        members.add_row([name, &address, &it.state, &announces.join(" ")]);
+    let mut members = new_table(&["NODE", "GOSSIP", "STATE", "ANNOUNCES"], 9);
+    for (name, member) in &gossip.members {
+        let announces: Vec<_> = member
+            .announced_vips
+            .iter()
+            .map(ToString::to_string)
+            .collect();
+        let address = member.address.to_string();
+        members.add_row([name, &address, &member.state, &announces.join(" ")]);
     }
     for name in &gossip.lost {
         members.add_row([name, "-", "LOST", ""]);
     }
-    print(&members);
+    print_table(&members);
     if !gossip.running {
         println!("WARNING: gossip has ended; restart the agent");
-    } else if !gossip.settled {
+    } else if !gossip.converged {
         println!("looking for other nodes; this node announces nothing until then");
     }
     if gossip.rejected > 0 {
@@ -309,11 +332,11 @@ fn print_members(gossip: &Members) {
     }
 }
 
-fn print_pools(it: &Pools) {
-    if it.pools.is_empty() {
+fn print_pools(report: &Pools) {
+    if report.pools.is_empty() {
         println!("no pools");
     } else {
-        let head = [
+        let header = [
             "POOL",
             "AUTO",
             "ANNOUNCED",
@@ -322,84 +345,91 @@ fn print_pools(it: &Pools) {
             "IN-USE",
             "FREE",
         ];
-        let mut table = table(&head, 4);
-        for it in &it.pools {
-            let auto = match (it.auto_assign, it.restricted) {
+        let mut table = new_table(&header, 4);
+        for pool in &report.pools {
+            let auto = match (pool.auto_assign, pool.restricted) {
                 (true, false) => "yes",
                 (true, true) => "for some",
                 (false, _) => "no",
             };
-            let announced = match it.advertisements.as_slice() {
+            let announced = match pool.advertisements.as_slice() {
                 [] => "no".to_owned(),
-                by => by.join(", "),
+                advertisements => advertisements.join(", "),
             };
             table.add_row([
-                it.name.clone(),
+                pool.name.clone(),
                 auto.to_owned(),
                 announced,
-                it.ranges.join(", "),
-                count(it, it.size),
-                count(it, it.in_use),
-                count(it, it.free),
+                pool.ranges.join(", "),
+                format_count_by_family(pool, pool.size),
+                format_count_by_family(pool, pool.in_use),
+                format_count_by_family(pool, pool.free),
             ]);
         }
-        print(&table);
+        print_table(&table);
     }
-    let given = it.pools.iter().flat_map(|pool| {
-        let given = pool.given.iter();
-        given.map(|(ip, names)| (pool.name.clone(), ip, names))
+    let assigned = report.pools.iter().flat_map(|pool| {
+        let assigned = pool.allocations.iter();
+        assigned.map(|(ip, names)| (pool.name.clone(), ip, names))
     });
-    let mut given = given.peekable();
-    if given.peek().is_some() {
+    let mut assigned = assigned.peekable();
+    if assigned.peek().is_some() {
         println!();
-        let mut table = table(&["ADDRESS", "POOL", "SERVICES"], 3);
-        for (pool, ip, names) in given {
+        let mut table = new_table(&["ADDRESS", "POOL", "SERVICES"], 3);
+        for (pool, ip, names) in assigned {
             let names: Vec<_> = names.iter().map(ToString::to_string).collect();
             table.add_row([ip.to_string(), pool, names.join(", ")]);
         }
-        print(&table);
+        print_table(&table);
     }
-    for pool in &it.pools {
+    for pool in &report.pools {
         for ip in &pool.deprecated {
             println!("{ip} is served until the lifetime of its prefix ends");
         }
-        for (ip, mac) in &pool.leases {
+        for (ip, mac) in &pool.dhcp_client_macs {
             println!("{ip} is leased by DHCP to the hardware address {mac}");
         }
     }
-    if !it.without_address.is_empty() {
+    if !report.without_address.is_empty() {
         println!();
     }
-    for (name, why) in &it.without_address {
-        println!("{name} has no address: {why}");
+    for (name, reason) in &report.without_address {
+        println!("{name} has no address: {reason}");
     }
 }
 
-/// A count by family: the families that a pool has.
-fn count(pool: &PoolUse, of: Count) -> String {
-    let families = [(pool.size.v4, of.v4, "v4"), (pool.size.v6, of.v6, "v6")];
-    let there: Vec<_> = families.iter().filter(|(size, ..)| *size > 0).collect();
-    match there.as_slice() {
-        [(_, count, _)] => number(*count),
+/// Formats an address count of a pool. A dual-stack pool gets one number for each IP family.
+fn format_count_by_family(pool: &PoolUsage, counts: AddressCount) -> String {
+    let families = [
+        (pool.size.v4, counts.v4, "v4"),
+        (pool.size.v6, counts.v6, "v6"),
+    ];
+    let pool_families: Vec<_> = families.iter().filter(|(size, ..)| *size > 0).collect();
+    match pool_families.as_slice() {
+        [(_, count, _)] => format_address_count(*count),
         several => {
             let several = several
                 .iter()
-                .map(|(_, count, name)| format!("{name} {}", number(*count)));
+                .map(|(_, count, name)| format!("{name} {}", format_address_count(*count)));
             several.collect::<Vec<_>>().join(", ")
         }
     }
 }
 
-fn number(count: u64) -> String {
+fn format_address_count(count: u64) -> String {
     match count {
         u64::MAX => "≥2^64".to_owned(),
         count => count.to_string(),
     }
 }
 
-/// What the checks of an endpoint have found, and for how long.
-pub(super) fn health(health: &Health) -> String {
-    let state = format!("{} {}", health.state, span(health.since));
+/// Formats an endpoint's health state, its duration and the last error.
+pub(super) fn format_health(health: &Health) -> String {
+    let state = format!(
+        "{} {}",
+        health.state,
+        format_duration(health.state_age_secs)
+    );
     match &health.error {
         Some(error) => format!("{state}: {error}"),
         None => state,
@@ -411,78 +441,87 @@ fn print_flows(flows: &Flows) {
         println!("no flows");
         return;
     }
-    let head = [
+    let header = [
         "PROTO", "CLIENT", "FRONTEND", "BACKEND", "SNAT", "STATE", "IDLE",
     ];
-    let mut table = table(&head, 6);
-    for it in &flows.flows {
+    let mut table = new_table(&header, 6);
+    for flow in &flows.flows {
         let or_dash = |addr: Option<std::net::SocketAddr>| {
             addr.map_or_else(|| "-".to_owned(), |addr| addr.to_string())
         };
         table.add_row([
-            it.protocol.clone(),
-            it.client.to_string(),
-            it.frontend.to_string(),
-            or_dash(it.backend),
-            or_dash(it.snat),
-            it.state.clone(),
-            format!("{}s", it.idle),
+            flow.protocol.clone(),
+            flow.client.to_string(),
+            flow.frontend.to_string(),
+            or_dash(flow.backend),
+            or_dash(flow.snat),
+            flow.state.clone(),
+            format!("{}s", flow.idle_secs),
         ]);
     }
-    print(&table);
-    if flows.more {
+    print_table(&table);
+    if flows.truncated {
         println!("… and more: raise --limit");
     }
 }
 
-fn print_drained(it: &Drained) {
-    let backends: Vec<_> = it.backends.iter().map(ToString::to_string).collect();
+fn print_drain_result(result: &DrainResult) {
+    let backends: Vec<_> = result.backends.iter().map(ToString::to_string).collect();
     let backends = match backends.as_slice() {
         [] => "no backend at the moment".to_owned(),
-        some => some.join(", "),
+        addresses => addresses.join(", "),
     };
-    if it.undone {
-        println!("{} takes new flows again: {backends}", it.target);
+    if result.undone {
+        println!("{} takes new flows again: {backends}", result.target);
         return;
     }
-    println!("{} is drained: {backends}", it.target);
-    for (backend, count) in &it.connections {
-        println!("{backend} still has {}", counted(*count, "connection"));
+    println!("{} is drained: {backends}", result.target);
+    for (backend, count) in &result.connections {
+        println!("{backend} still has {}", format_count(*count, "connection"));
     }
-    if it.uncounted {
+    if result.counts_incomplete {
         println!(
             "connections of Maglev services are counted when they send their next packet: run this \
              command again before you stop the server"
         );
     }
-    for service in &it.without {
+    for service in &result.services_without_backend {
         println!("WARNING: {service} has no backend left that takes new flows");
     }
 }
 
-fn print_explanation(it: &Explanation) {
-    let none = || "-".to_owned();
-    println!("verdict:   {} ({})", it.verdict, it.meaning);
-    println!("comes in:  {}", it.interface);
-    println!("service:   {}", it.service.clone().unwrap_or_else(none));
-    let chosen = match (it.from_flow, it.slot) {
+fn print_explanation(explanation: &Explanation) {
+    let dash = || "-".to_owned();
+    println!(
+        "verdict:   {} ({})",
+        explanation.verdict, explanation.verdict_description
+    );
+    println!("comes in:  {}", explanation.interface);
+    println!(
+        "service:   {}",
+        explanation.service.clone().unwrap_or_else(dash)
+    );
+    let chosen = match (explanation.matched_flow_entry, explanation.slot) {
         (true, _) => "by the flow's record".to_owned(),
         (false, Some(slot)) => format!("by slot {slot}"),
-        (false, None) => none(),
+        (false, None) => dash(),
     };
     println!("chosen:    {chosen}");
-    if let (Some(backend), Some(mode)) = (it.backend, &it.mode) {
+    if let (Some(backend), Some(mode)) = (explanation.backend, &explanation.mode) {
         println!("backend:   {backend} ({mode})");
     }
-    if let (Some(source), Some(destination)) = (it.source, it.destination) {
+    if let (Some(source), Some(destination)) = (explanation.source, explanation.destination) {
         println!("sent as:   {source} → {destination}");
-        if let Some([from, to]) = it.inside {
+        if let Some([from, to]) = explanation.tunnel_endpoints {
             println!("inside:    a UDP datagram (GUE) {from} → {to}");
         }
-        let way = it.egress.as_deref().unwrap_or("delivered by the stack");
-        println!("goes out:  {way}");
+        let egress = explanation
+            .egress
+            .as_deref()
+            .unwrap_or("delivered by the stack");
+        println!("goes out:  {egress}");
     }
-    if let Some(lost) = &it.lost {
-        println!("WARNING: {lost}");
+    if let Some(failure) = &explanation.self_test_failure {
+        println!("WARNING: {failure}");
     }
 }

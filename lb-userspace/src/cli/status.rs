@@ -1,21 +1,21 @@
-//! `naru status`, and what monitoring goes by.
+//! `naru status`, including the exit statuses of `--check` for monitoring.
 
 use std::{process::ExitCode, time::Duration};
 
 use lb_node::datapath;
 
-use super::{Output, dirs::Dirs, show};
+use super::{OutputArgs, dirs::AgentDirs, show};
 use crate::control::{
     Reply, Request,
     client::{self, ClientError},
 };
 
-/// How long the agent may take to answer. A hung agent is reported within two seconds.
-const PATIENCE: Duration = Duration::from_millis(1500);
-/// Exit status of --check where clients are not served.
-const TROUBLE: u8 = 4;
-/// The same where the agent does not answer.
-const HUNG: u8 = 5;
+/// Time to wait for the agent's reply, chosen so that a hung agent is reported within two seconds.
+const REPLY_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Exit status of `--check` if a problem prevents clients from being served.
+const EXIT_PROBLEM: u8 = 4;
+/// Exit status of `--check` if the agent is running but does not reply.
+const EXIT_AGENT_HUNG: u8 = 5;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -27,30 +27,36 @@ Examples:
   naru status
   naru status --check > /dev/null || alarm      for monitoring")]
 pub(super) struct Args {
-    /// Exit with status 4 if there is trouble, and with 5 if the agent hangs
+    /// Exit with status 4 if clients are not being served, and with 5 if the agent hangs
     #[arg(long)]
     check: bool,
     #[command(flatten)]
-    output: Output,
+    output: OutputArgs,
 }
 
-pub(super) fn run(args: &Args, dirs: &Dirs) -> anyhow::Result<ExitCode> {
-    let reply = match client::call_within(PATIENCE, dirs.run_dir(), &Request::Status) {
-        Ok(reply) => reply,
-        Err(error) => return silent(error, args.check, dirs),
-    };
-    show::reply(&reply, args.output.output)?;
+pub(super) fn run(args: &Args, dirs: &AgentDirs) -> anyhow::Result<ExitCode> {
+    let reply =
+        match client::send_request_with_timeout(REPLY_TIMEOUT, dirs.run_dir(), &Request::Status) {
+            Ok(reply) => reply,
+            Err(error) => return report_request_error(error, args.check, dirs),
+        };
+    show::print_reply(&reply, args.output.output)?;
     match reply {
-        Reply::Status(status) if args.check && !status.troubles.is_empty() => {
-            Ok(ExitCode::from(TROUBLE))
+        Reply::Status(status) if args.check && !status.problems.is_empty() => {
+            Ok(ExitCode::from(EXIT_PROBLEM))
         }
         _ => Ok(ExitCode::SUCCESS),
     }
 }
 
-/// Says also what the kernel does without the agent.
-fn silent(error: ClientError, check: bool, dirs: &Dirs) -> anyhow::Result<ExitCode> {
-    let hung = matches!(error, ClientError::Hung { .. });
+/// Reports a failed status request. If the agent is stopped or hung, adds whether the kernel
+/// program is still forwarding.
+fn report_request_error(
+    error: ClientError,
+    check: bool,
+    dirs: &AgentDirs,
+) -> anyhow::Result<ExitCode> {
+    let hung = matches!(error, ClientError::TimedOut { .. });
     let absent = hung || matches!(error, ClientError::NotRunning { .. });
     let mut error = anyhow::Error::new(error);
     if absent && datapath::is_attached(&dirs.pin_dir) {
@@ -61,7 +67,7 @@ fn silent(error: ClientError, check: bool, dirs: &Dirs) -> anyhow::Result<ExitCo
     }
     if hung && check {
         eprintln!("naru: {error:#}");
-        return Ok(ExitCode::from(HUNG));
+        return Ok(ExitCode::from(EXIT_AGENT_HUNG));
     }
     Err(error)
 }

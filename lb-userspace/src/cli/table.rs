@@ -1,22 +1,22 @@
-//! Tables as kubectl prints them.
+//! Text tables in the style of kubectl.
 
 use comfy_table::{CellAlignment, Table, presets};
 
-/// A table as kubectl prints them: capitals on top, no lines. Columns from `numbers` on
-/// are flush right.
-pub(super) fn table(head: &[&str], numbers: usize) -> Table {
+/// Creates a borderless table with a header row, in the style of kubectl. Columns from index
+/// `first_numeric_column` on are right-aligned.
+pub(super) fn new_table(header: &[&str], first_numeric_column: usize) -> Table {
     let mut table = Table::new();
-    table.load_style(presets::NOTHING).set_header(head);
+    table.load_style(presets::NOTHING).set_header(header);
     for (index, column) in table.column_iter_mut().enumerate() {
         column.set_padding((0, 2));
-        if index >= numbers {
+        if index >= first_numeric_column {
             column.set_cell_alignment(CellAlignment::Right);
         }
     }
     table
 }
 
-/// Prints a table without the space at the ends of its lines.
-pub(super) fn print(table: &Table) {
+/// Prints a table without trailing whitespace.
+pub(super) fn print_table(table: &Table) {
     println!("{}", table.trim_fmt());
 }

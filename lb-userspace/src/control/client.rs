@@ -1,4 +1,4 @@
-//! The CLI's end of the control socket.
+//! The client side of the control socket, used by the CLI.
 
 use std::{
     io::{self, BufRead, BufReader, Read, Write},
@@ -9,98 +9,100 @@ use std::{
     time::Duration,
 };
 
-use super::{Reply, Request, SOCKET, server};
+use super::{Reply, Request, SOCKET_FILE, server};
 
-/// How long the agent may take to answer.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Default time to wait for the agent's reply.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Why the agent did not answer.
+/// An error from a request to the agent over the control socket.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    /// Nobody listens.
+    /// No agent is listening on the control socket.
     #[error(
         "no naru agent answers at {path}: start one with `naru agent …`, or name its directory with \
          --state-dir or --run-dir"
     )]
     NotRunning {
-        /// The socket.
+        /// The path of the control socket.
         path: PathBuf,
     },
-    /// The socket is root's.
+    /// The caller is not root and may not open the control socket.
     #[error("{path}: permission denied; only root may use the control socket, so use sudo")]
-    Denied {
-        /// The socket.
+    PermissionDenied {
+        /// The path of the control socket.
         path: PathBuf,
     },
-    /// It runs, and does not answer.
+    /// The agent is running but did not reply within the timeout.
     #[error(
-        "the naru agent (pid {pid}) has not answered within {patience:?}: resume it with `kill \
+        "the naru agent (pid {pid}) has not answered within {timeout:?}: resume it with `kill \
          -CONT {pid}` if it was stopped, or restart it"
     )]
-    Hung {
-        /// Its process id.
+    TimedOut {
+        /// The agent's process ID, read from its lock file.
         pid: String,
-        /// How long it had.
-        patience: Duration,
+        /// The timeout that expired.
+        timeout: Duration,
     },
-    /// The connection broke, or what came is not an answer.
+    /// The connection failed, or the reply could not be parsed.
     #[error("talking to the agent at {path}: {source}")]
-    Broken {
-        /// The socket.
+    Io {
+        /// The path of the control socket.
         path: PathBuf,
-        /// How.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The agent could not do it.
+    /// The agent replied with this error message.
     #[error("{0}")]
     Failed(String),
 }
 
-/// Asks the agent whose socket is in `run_dir`. A refusal is an error.
-pub fn call(run_dir: &Path, request: &Request) -> Result<Reply, ClientError> {
-    call_within(PATIENCE, run_dir, request)
+/// Sends a request to the agent whose socket is in `run_dir`, and returns the reply. A
+/// `Reply::Failed` is returned as an error.
+pub fn send_request(run_dir: &Path, request: &Request) -> Result<Reply, ClientError> {
+    send_request_with_timeout(REPLY_TIMEOUT, run_dir, request)
 }
 
-/// The same of an agent that has `patience` to answer.
-pub fn call_within(
-    patience: Duration,
+/// Sends a request to the agent whose socket is in `run_dir`, and waits at most `timeout` for the
+/// reply.
+pub fn send_request_with_timeout(
+    timeout: Duration,
     run_dir: &Path,
     request: &Request,
 ) -> Result<Reply, ClientError> {
-    let path = run_dir.join(SOCKET);
-    let (sender, answer) = mpsc::channel();
-    let asked = (path.clone(), request.clone());
-    // Connecting may wait, too, and has no timeout of its own.
-    thread::spawn(move || sender.send(exchange(&asked.0, &asked.1)));
-    let Ok(answer) = answer.recv_timeout(patience) else {
-        let pid = server::pid(run_dir);
-        return Err(ClientError::Hung { pid, patience });
+    let path = run_dir.join(SOCKET_FILE);
+    let (sender, receiver) = mpsc::channel();
+    let path_and_request = (path.clone(), request.clone());
+    // Use a thread, because connect() can also block and has no timeout of its own.
+    thread::spawn(move || sender.send(round_trip(&path_and_request.0, &path_and_request.1)));
+    let Ok(result) = receiver.recv_timeout(timeout) else {
+        let pid = server::read_agent_pid(run_dir);
+        return Err(ClientError::TimedOut { pid, timeout });
     };
-    match answer {
+    match result {
         Ok(Reply::Failed(reason)) => Err(ClientError::Failed(reason)),
         Ok(reply) => Ok(reply),
         Err(source) => Err(match source.kind() {
             io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => {
                 ClientError::NotRunning { path }
             }
-            io::ErrorKind::PermissionDenied => ClientError::Denied { path },
-            _ => ClientError::Broken { path, source },
+            io::ErrorKind::PermissionDenied => ClientError::PermissionDenied { path },
+            _ => ClientError::Io { path, source },
         }),
     }
 }
 
-fn exchange(path: &Path, request: &Request) -> io::Result<Reply> {
+fn round_trip(path: &Path, request: &Request) -> io::Result<Reply> {
     let mut stream = UnixStream::connect(path)?;
-    // The thread of a caller that waits no more ends, too.
-    stream.set_read_timeout(Some(PATIENCE))?;
+    // Make sure that this thread ends even if the caller has stopped waiting.
+    stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
     let mut line = serde_json::to_vec(request)?;
     line.push(b'\n');
     stream.write_all(&line)?;
-    read(stream)
+    read_reply(stream)
 }
 
-/// Reads what the agent answers.
-pub fn read(stream: impl Read) -> io::Result<Reply> {
+/// Reads and parses one reply from the agent.
+pub fn read_reply(stream: impl Read) -> io::Result<Reply> {
     let mut line = String::new();
     BufReader::new(stream).read_line(&mut line)?;
     Ok(serde_json::from_str(&line)?)

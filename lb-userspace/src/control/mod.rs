@@ -1,8 +1,8 @@
-//! The control socket: how the CLI asks the running agent.
+//! The control socket, through which the CLI queries the running agent.
 //!
-//! A Unix socket in the run directory, for root alone. A client sends one [`Request`]
-//! as a line of JSON and gets one [`Reply`] as a line of JSON. The types here are also
-//! what `-o json` prints, so programs may rely on their fields.
+//! The socket is a Unix socket in the run directory, accessible only to root. A client sends one
+//! [`Request`] as a line of JSON and receives one [`Reply`] as a line of JSON. `-o json` prints the
+//! same types, so their serialized field names are a stable interface.
 
 pub mod client;
 mod owner;
@@ -15,249 +15,269 @@ use std::{
 };
 
 use lb_common::Protocol;
-use lb_model::{BalancerName, ServiceName};
+use lb_model::{LoadBalancerName, ServiceName};
 use lb_node::datapath::Attachment;
 use serde::{Deserialize, Serialize};
 
-pub use self::owner::{MemberStatus, Members, Owner, Place};
+pub use self::owner::{CandidateStatus, ElectionReport, GossipStatus, MemberStatus};
 use crate::{
     bgp::SessionStatus,
-    ipam::{self, Assignment, PoolUse},
+    ipam::{self, Assignment, PoolUsage},
 };
 
-/// Where the socket and the lock are unless told otherwise: gone with a reboot.
+/// Default directory of the control socket and the agent's lock file. A reboot clears it.
 pub const DEFAULT_RUN_DIR: &str = "/run/naru";
-/// Name of the socket in that directory.
-pub const SOCKET: &str = "control.sock";
-/// Longest request that the agent reads, in bytes.
-pub const MAX_REQUEST: u64 = 64 * 1024;
+/// File name of the control socket in the run directory.
+pub const SOCKET_FILE: &str = "control.sock";
+/// Maximum size of a request that the agent reads, in bytes.
+pub const MAX_REQUEST_BYTES: u64 = 64 * 1024;
 
-/// What the agent can be asked.
+/// A request from a control socket client to the agent.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Request {
-    /// How the agent is.
+    /// Gets the agent's status.
     Status,
-    /// All services.
+    /// Lists all services.
     Services,
-    /// All backends.
+    /// Lists all backends.
     Backends,
-    /// All pools of addresses.
+    /// Lists all address pools and their usage.
     Pools,
-    /// Flows, at most so many.
+    /// Lists flow entries, up to the given number.
     Flows(usize),
-    /// How many connections each backend has.
+    /// Counts the tracked connections of each backend.
     Connections,
-    /// Who announces an address.
+    /// Gets the election result for a VIP: its owner and the ranked candidates.
     Owner {
-        /// The address.
+        /// The VIP to look up.
         ip: IpAddr,
-        /// Among these nodes; none: among those that are there.
+        /// The nodes to run the election among. `None` means the live members.
         nodes: Option<Vec<String>>,
     },
-    /// What would become of a packet.
-    Explain(Question),
-    /// Take a backend out of all services, or back in.
+    /// Runs the kernel program on a test packet and reports the result.
+    Explain(ExplainQuery),
+    /// Drains a backend in all services, or undoes a drain.
     Drain {
-        /// `ADDRESS:PORT`, an address, or a pod's name.
+        /// The backend to drain: `ADDRESS:PORT`, an IP address, or a pod name.
         backend: String,
-        /// Back in.
+        /// Whether to put the backend back into service instead of draining it.
         undo: bool,
     },
 }
 
-/// What the agent answers.
+/// The agent's reply to a [`Request`].
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Reply {
-    /// To [`Request::Status`].
+    /// The reply to [`Request::Status`].
     Status(Box<Status>),
-    /// To [`Request::Services`].
+    /// The reply to [`Request::Services`].
     Services(Vec<Service>),
-    /// To [`Request::Backends`].
+    /// The reply to [`Request::Backends`].
     Backends(Vec<Backend>),
-    /// To [`Request::Pools`].
+    /// The reply to [`Request::Pools`].
     Pools(Pools),
-    /// To [`Request::Flows`].
+    /// The reply to [`Request::Flows`].
     Flows(Flows),
-    /// To [`Request::Connections`], by address and port: those that are recorded.
+    /// The reply to [`Request::Connections`]: the number of connections with a flow entry, by
+    /// backend address and port.
     Connections(BTreeMap<SocketAddr, u64>),
-    /// To [`Request::Owner`].
-    Owner(Owner),
-    /// To [`Request::Explain`].
+    /// The reply to [`Request::Owner`].
+    Owner(ElectionReport),
+    /// The reply to [`Request::Explain`].
     Explain(Box<Explanation>),
-    /// To [`Request::Drain`].
-    Drained(Drained),
-    /// The request failed, and why.
+    /// The reply to [`Request::Drain`].
+    Drained(DrainResult),
+    /// The request failed. Contains the error message.
     Failed(String),
 }
 
-/// The packet that `naru explain` asks about.
+/// The test packet that `naru explain` runs through the kernel program.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Question {
-    /// The client.
+pub struct ExplainQuery {
+    /// The packet's source address and port.
     pub client: SocketAddr,
-    /// The virtual IP and port.
+    /// The packet's destination: a VIP and port.
     pub frontend: SocketAddr,
-    /// `tcp`, `udp` or `sctp`.
+    /// The transport protocol, serialized as `tcp`, `udp` or `sctp`.
     #[serde(with = "protocol")]
     pub protocol: Protocol,
-    /// The interface it comes in by; the first one Naru is attached to by default.
+    /// The ingress interface. Defaults to the first interface that Naru is attached to.
     pub interface: Option<String>,
 }
 
-/// How the agent is.
+/// The agent's status, as shown by `naru status`.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Status {
-    /// The agent's version.
+    /// The agent's release version.
     pub version: String,
-    /// Its process id.
+    /// The agent's process ID.
     pub pid: u32,
-    /// Seconds since it started.
+    /// Seconds since the agent started.
     pub uptime: u64,
-    /// The node it runs on.
+    /// The name of the node that the agent runs on.
     pub node: String,
-    /// Version of the map layout.
+    /// ABI version of the BPF map layout.
     pub abi: u32,
-    /// Where programs and maps are pinned.
+    /// The bpffs directory in which programs and maps are pinned.
     pub pin_dir: PathBuf,
     /// Interfaces that Naru is attached to.
     pub attachments: Vec<Attachment>,
-    /// Interfaces to pods of this node, with the reason where packets go there through the network stack.
+    /// The local interfaces that lead to pods, by name. The value is `None` if packets bypass the
+    /// host's network stack, and otherwise the reason why they cannot.
     #[serde(default)]
-    pub pods: BTreeMap<String, Option<String>>,
-    /// Interfaces that Naru was told to use and that do not exist at the moment.
+    #[serde(rename = "pods")]
+    pub pod_interfaces: BTreeMap<String, Option<String>>,
+    /// Configured interfaces that do not currently exist.
     pub missing_interfaces: Vec<String>,
-    /// The cgroup whose processes are served at their sockets, if any are.
+    /// The cgroup whose processes get socket-level load balancing. `None` if that feature is off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cgroup: Option<PathBuf>,
     /// The program that serves cluster IPs and node ports. `None` outside a cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub service_proxy: Option<crate::kube_proxy::ServiceProxy>,
-    /// The source of services.
+    pub service_proxy: Option<crate::kube_proxy::ServiceProxyStatus>,
+    /// The status of the configuration source that defines the services.
     pub source: SourceStatus,
-    /// How many service ports are in force.
-    pub services: usize,
-    /// How many backends are in force.
-    pub backends: usize,
-    /// The nodes that share virtual IPs; none where this one is alone on purpose.
+    /// Number of service ports programmed into the BPF maps.
+    #[serde(rename = "services")]
+    pub service_count: usize,
+    /// Number of backends programmed into the BPF maps.
+    #[serde(rename = "backends")]
+    pub backend_count: usize,
+    /// The status of gossip with the nodes that share the VIPs. `None` if gossip is not configured.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub gossip: Option<Members>,
-    /// Addresses that the agent answers ARP for.
-    pub announced: Vec<Announced>,
-    /// The routers that this node speaks BGP to.
+    pub gossip: Option<GossipStatus>,
+    /// The VIPs for which this node answers ARP and NDP requests.
+    pub announced: Vec<AnnouncedVip>,
+    /// The status of this node's session with each BGP peer.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub routers: Vec<SessionStatus>,
-    /// Addresses that routers are told, with the routers' names.
+    #[serde(rename = "routers")]
+    pub bgp_sessions: Vec<SessionStatus>,
+    /// The VIPs that this node advertises by BGP, each with the names of the peers that receive the
+    /// route.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub routed: BTreeMap<IpAddr, BTreeSet<String>>,
-    /// Backends that were taken out by hand.
+    #[serde(rename = "routed")]
+    pub advertised_routes: BTreeMap<IpAddr, BTreeSet<String>>,
+    /// Backends that were drained with `naru drain`.
     pub drained: Vec<String>,
-    /// Packets by hook and verdict.
+    /// Packet and byte counters for each hook and verdict.
     pub verdicts: Vec<VerdictCount>,
-    /// What may keep traffic from flowing, with the remedy.
+    /// Messages about conditions that may disrupt traffic, each with a suggested fix.
     pub warnings: Vec<String>,
-    /// What keeps clients from being served now.
+    /// Problems that currently prevent clients from being served.
     #[serde(default)]
-    pub troubles: Vec<Trouble>,
+    #[serde(rename = "troubles")]
+    pub problems: Vec<Problem>,
 }
 
-/// Something that keeps clients from being served.
+/// A problem that prevents clients from being served.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Trouble {
-    /// What kind of trouble.
-    pub kind: TroubleKind,
-    /// The service, the address or the router.
+pub struct Problem {
+    /// The category of the problem.
+    pub kind: ProblemKind,
+    /// The affected service, VIP or BGP peer.
     pub subject: String,
-    /// What is wrong, with the remedy.
-    pub text: String,
+    /// A description of the problem, with a suggested fix.
+    #[serde(rename = "text")]
+    pub message: String,
 }
 
-/// What is wrong with a [`Trouble`]'s subject.
+/// The category of a [`Problem`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum TroubleKind {
-    /// A service has no backend that takes new flows.
+pub enum ProblemKind {
+    /// A service has no backend that accepts new flows.
     NoBackend,
-    /// No node answers ARP and NDP for an address.
-    Unanswered,
-    /// A BGP session is down, and no other router has its routes from this node.
-    SessionDown,
+    /// No node answers ARP and NDP requests for a VIP.
+    #[serde(rename = "unanswered")]
+    VipUnanswered,
+    /// A BGP session is down, and this node advertises the affected routes to no other peer.
+    #[serde(rename = "session-down")]
+    BgpSessionDown,
 }
 
-/// What became of a [`Request::Drain`].
+/// The result of a [`Request::Drain`].
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Drained {
-    /// What was named.
+pub struct DrainResult {
+    /// The address or pod name that the request specified.
     pub target: String,
-    /// Whether it was taken back in.
+    /// Whether the request undid a drain.
     pub undone: bool,
-    /// The backends that this concerns now.
+    /// The backends that currently match the target.
     pub backends: Vec<SocketAddr>,
-    /// Services of theirs that have no backend with any weight.
-    pub without: Vec<String>,
-    /// How many connections each of them has.
+    /// The services of the matching backends that are left without any backend of nonzero weight.
+    #[serde(rename = "without")]
+    pub services_without_backend: Vec<String>,
+    /// Number of tracked connections of each matching backend.
     #[serde(default)]
     pub connections: BTreeMap<SocketAddr, u64>,
-    /// Whether there may be more: connections of Maglev services count from the next packet that
-    /// they send.
+    /// Whether the connection counts may be too low. A connection to a Maglev service is counted
+    /// only once it sends its next packet.
     #[serde(default)]
-    pub uncounted: bool,
+    #[serde(rename = "uncounted")]
+    pub counts_incomplete: bool,
 }
 
-/// A virtual IP that is claimed on an interface.
+/// The state and ARP/NDP counters of a VIP that this node has claimed on an interface.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Announced {
-    /// The virtual IP.
+pub struct AnnouncedVip {
+    /// The claimed VIP.
     pub vip: IpAddr,
-    /// The interface.
+    /// The name of the interface on which the VIP is claimed.
     pub interface: String,
-    /// `answering`, or why not.
+    /// `answering` if the node answers ARP and NDP requests for the VIP, otherwise the reason why
+    /// it does not.
     pub state: String,
-    /// Questions for the address.
+    /// Number of ARP and NDP requests received for the VIP.
     pub requests_received: u64,
-    /// Answers to those.
+    /// Number of ARP and NDP replies sent for the VIP.
     pub responses_sent: u64,
-    /// Frames sent unasked.
+    /// Number of gratuitous ARP packets and unsolicited neighbour advertisements sent.
     pub gratuitous_sent: u64,
-    /// Frames of another station that says the address is its own.
+    /// Number of frames in which another host claimed the VIP.
     pub conflicts: u64,
 }
 
-/// How the source of services is.
+/// The status of the configuration source that defines the services.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct SourceStatus {
-    /// What is read: a directory, a file, or flags.
-    pub from: String,
-    /// Whether what is in force is what the source says. False: it was refused, and the
-    /// last valid state stays.
-    pub current: bool,
-    /// Why it was refused.
+    /// A description of the source, such as a directory, a file, or command-line flags.
+    #[serde(rename = "from")]
+    pub description: String,
+    /// Whether the applied configuration matches the source. If false, the source was rejected and
+    /// the last valid configuration stays applied.
+    #[serde(rename = "current")]
+    pub is_current: bool,
+    /// The validation errors for which the source was rejected.
     pub problems: Vec<String>,
-    /// Whether a cluster's pool or advertisement does not count as it is; `notes` say which one.
+    /// Whether an address pool or advertisement in the cluster is invalid and was not applied as
+    /// written. `notes` names the object.
     pub stale: bool,
-    /// What its author may want to know.
+    /// Non-fatal diagnostics for the author of the configuration.
     pub notes: Vec<String>,
-    /// Seconds since what is in force was taken over; none before the first.
-    pub age: Option<u64>,
+    /// Seconds since the current configuration was accepted. `None` before the first valid
+    /// configuration.
+    #[serde(rename = "age")]
+    pub age_secs: Option<u64>,
 }
 
-/// A verdict's counter.
+/// The packet and byte counters of one verdict at one hook.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct VerdictCount {
-    /// Where the packets were met.
+    /// The BPF hook that processed the packets, such as `xdp`.
     pub hook: String,
-    /// How they left the program.
+    /// The name of the verdict that the kernel program reached.
     pub verdict: String,
-    /// How many.
+    /// Number of packets with this verdict.
     pub packets: u64,
-    /// Their bytes.
+    /// Total size of the packets with this verdict, in bytes.
     pub bytes: u64,
 }
 
-/// Counters of a service or a backend.
+/// Traffic counters of a service or a backend.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-pub struct Traffic {
+pub struct TrafficCounters {
     /// Packets from clients.
     pub packets_in: u64,
     /// Bytes from clients.
@@ -266,11 +286,11 @@ pub struct Traffic {
     pub packets_out: u64,
     /// Bytes to clients.
     pub bytes_out: u64,
-    /// Flows begun.
+    /// Number of new flows.
     pub flows: u64,
 }
 
-impl From<lb_common::Stats> for Traffic {
+impl From<lb_common::Stats> for TrafficCounters {
     fn from(stats: lb_common::Stats) -> Self {
         Self {
             packets_in: stats.packets_in,
@@ -282,200 +302,231 @@ impl From<lb_common::Stats> for Traffic {
     }
 }
 
-/// A service port.
+/// The configuration and counters of one service port.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Service {
-    /// `namespace/name:port`.
+    /// The name of the service port, in the form `namespace/name:port`.
     pub name: String,
-    /// Where clients reach it, all of one family: a service of both is listed twice, and
-    /// so is one that serves the node's own sockets by another table than packets.
+    /// The addresses and ports at which clients reach the service, all of one IP family. A
+    /// dual-stack service is listed twice. So is a service that uses different slot tables for
+    /// local sockets and for incoming packets.
     pub frontends: Vec<String>,
-    /// Where only sockets of the node and its pods reach this table: cluster IPs, and what
-    /// is another table to packets.
+    /// The frontends that use this slot table only for sockets of the node and its pods: cluster
+    /// IPs, and frontends whose incoming packets use a different table.
     #[serde(default)]
-    pub internal: Vec<String>,
-    /// Port of the node that is among them on every address.
+    #[serde(rename = "internal")]
+    pub internal_frontends: Vec<String>,
+    /// The service's node port, if any. It appears in `frontends` once for each address of the
+    /// node.
     pub node_port: Option<u16>,
-    /// How a backend is picked.
+    /// The name of the load-balancing algorithm.
     pub algorithm: String,
-    /// Length of its slot table.
-    pub slots: u32,
-    /// Backends that take new flows.
-    pub backends: usize,
-    /// `Cluster`, or `Local`: whose endpoints serve those who come from outside.
+    /// Number of slots in the service's backend lookup table.
+    #[serde(rename = "slots")]
+    pub slot_count: u32,
+    /// Number of backends that accept new flows.
+    #[serde(rename = "backends")]
+    pub ready_backends: usize,
+    /// The `externalTrafficPolicy`: `Cluster` or `Local`.
     pub external_policy: String,
-    /// The same for those who come by a cluster IP.
+    /// The `internalTrafficPolicy`, which applies to traffic to a cluster IP: `Cluster` or `Local`.
     pub internal_policy: String,
-    /// Seconds of silence after which a client may get another backend; none: at once.
+    /// The session affinity timeout in seconds. `None` if session affinity is off.
     pub session_affinity: Option<u64>,
-    /// How its endpoints are checked, if they are.
+    /// A description of the service's health check, if it has one.
     pub health_check: Option<String>,
-    /// The networks that may use it; none: all.
+    /// The client CIDRs that may use the service. Empty means all clients.
     pub source_ranges: Vec<String>,
-    /// Why it has no address of a pool, where it should have one.
+    /// The reason why the service needs an address from a pool but has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub without_address: Option<String>,
-    /// Counters.
+    #[serde(rename = "without_address")]
+    pub no_address_reason: Option<String>,
+    /// The service's traffic counters.
     #[serde(flatten)]
-    pub traffic: Traffic,
+    pub traffic: TrafficCounters,
 }
 
 impl Service {
-    /// Where clients reach it first of all: at an address of its own rather than at one of the node.
-    pub(crate) fn frontend(&self) -> Option<&String> {
+    /// Returns the frontend that best identifies the service, preferring a VIP to a node port.
+    pub(crate) fn main_frontend(&self) -> Option<&String> {
         let node_port = self.node_port.map(|port| format!(":{port}/"));
-        let on_node = |it: &&String| node_port.as_ref().is_some_and(|port| it.contains(port));
-        let own = self.frontends.iter().find(|it| !on_node(it));
-        own.or(self.frontends.first()).or(self.internal.first())
+        let is_node_port = |frontend: &&String| {
+            node_port
+                .as_ref()
+                .is_some_and(|port| frontend.contains(port))
+        };
+        let vip_frontend = self
+            .frontends
+            .iter()
+            .find(|frontend| !is_node_port(frontend));
+        vip_frontend
+            .or(self.frontends.first())
+            .or(self.internal_frontends.first())
     }
 
-    /// A service that is not in force, for the lack of an address.
-    pub(crate) fn idle(name: &ServiceName, service: &lb_model::Service, why: String) -> Self {
+    /// Creates the listing for a service that is not programmed because it has no address.
+    pub(crate) fn without_address(
+        name: &ServiceName,
+        service: &lb_model::Service,
+        reason: String,
+    ) -> Self {
         Self {
             name: name.to_string(),
             frontends: Vec::new(),
-            internal: Vec::new(),
+            internal_frontends: Vec::new(),
             node_port: None,
             algorithm: service.algorithm.name().to_owned(),
-            slots: 0,
-            backends: 0,
+            slot_count: 0,
+            ready_backends: 0,
             external_policy: service.external_policy.name().to_owned(),
             internal_policy: service.internal_policy.name().to_owned(),
-            session_affinity: service.affinity.map(|it| it.as_secs()),
+            session_affinity: service.affinity_timeout.map(|timeout| timeout.as_secs()),
             health_check: service.health_check.as_ref().map(ToString::to_string),
             source_ranges: service
                 .source_ranges
                 .iter()
                 .map(ToString::to_string)
                 .collect(),
-            without_address: Some(why),
-            traffic: Traffic::default(),
+            no_address_reason: Some(reason),
+            traffic: TrafficCounters::default(),
         }
     }
 }
 
-/// An endpoint of a service.
+/// The state and counters of one backend of a service.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Backend {
-    /// The service it belongs to.
+    /// The name of the service that the backend belongs to.
     pub service: String,
-    /// Address and port.
+    /// The backend's IP address and port.
     pub address: SocketAddr,
-    /// The pod's name, where the source says so.
+    /// The pod name, if the configuration source provides it.
     pub name: Option<String>,
-    /// The node it runs on, where the source says so.
+    /// The node that the backend runs on, if the configuration source provides it.
     pub node: Option<String>,
-    /// `local` or `nat`.
+    /// The forwarding mode: `local`, `nat` or `dsr`.
     pub mode: String,
-    /// Share of new flows.
+    /// The backend's relative share of new flows.
     pub weight: u32,
-    /// `ready`, `backup` (waits until no other one is ready), `draining` (by the source),
-    /// `unhealthy` (by its checks), `lost` (with its node) or `drained` (by hand).
+    /// The backend's condition: `ready`, `backup` (used only if no other backend is ready),
+    /// `draining` (according to the source), `unhealthy` (failed its health checks), `lost` (its
+    /// node is down) or `drained` (by `naru drain`).
     pub condition: String,
-    /// What its health checks have found, where it has any.
+    /// The result of the backend's health checks. `None` if the service has no health check.
     pub health: Option<Health>,
-    /// Index and generation in the kernel.
+    /// The backend's ID in the BPF maps: its index and generation.
     pub id: String,
-    /// Counters; of all services that share the endpoint.
+    /// The backend's traffic counters, summed over all services that share the endpoint.
     #[serde(flatten)]
-    pub traffic: Traffic,
+    pub traffic: TrafficCounters,
 }
 
-/// What the health checks of an endpoint have found.
+/// The result of an endpoint's health checks.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Health {
-    /// `healthy`, `unhealthy`, or `unknown` before the first check.
+    /// The health state: `healthy`, `unhealthy`, or `unknown` before the first check.
     pub state: String,
-    /// For how many seconds.
-    pub since: u64,
-    /// Why the last check failed; none where it did not.
+    /// Seconds since the health state last changed.
+    #[serde(rename = "since")]
+    pub state_age_secs: u64,
+    /// The error of the last health check. `None` if the check succeeded.
     pub error: Option<String>,
 }
 
-/// The pools, and who has nothing of them.
+/// The usage of the address pools, and the Services that could not get an address.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Pools {
-    /// By name.
-    pub pools: Vec<PoolUse>,
-    /// Services of type LoadBalancer without an address, with the reason and the remedy.
-    pub without_address: BTreeMap<BalancerName, String>,
+    /// The usage of each pool, sorted by pool name.
+    pub pools: Vec<PoolUsage>,
+    /// Services of type LoadBalancer that have no address, each with the reason and a suggested
+    /// fix.
+    pub without_address: BTreeMap<LoadBalancerName, String>,
 }
 
 impl From<&Assignment> for Pools {
     fn from(assignment: &Assignment) -> Self {
-        let refused = assignment.refused.iter();
+        let refused = assignment.errors.iter();
         Self {
-            pools: ipam::usage(assignment),
+            pools: ipam::pool_usage(assignment),
             without_address: refused
-                .map(|(name, why)| (name.clone(), why.to_string()))
+                .map(|(name, reason)| (name.clone(), reason.to_string()))
                 .collect(),
         }
     }
 }
 
-/// Flows in the table.
+/// A listing of the flow table, as shown by `naru flows`.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Flows {
-    /// At most as many as were asked for.
+    /// The flow entries, up to the requested limit.
     pub flows: Vec<Flow>,
-    /// Whether there are more.
-    pub more: bool,
+    /// Whether the table has more entries than the requested limit.
+    #[serde(rename = "more")]
+    pub truncated: bool,
 }
 
-/// A flow.
+/// One entry of the flow table.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Flow {
-    /// `tcp`, `udp` or `sctp`.
+    /// The transport protocol: `tcp`, `udp` or `sctp`.
     pub protocol: String,
-    /// The client.
+    /// The client's address and port.
     pub client: SocketAddr,
-    /// The virtual IP and port.
+    /// The VIP and port that the client connected to.
     pub frontend: SocketAddr,
-    /// The backend; none where it is gone, unless the flow is left to it, and where the flow began
-    /// at another node.
+    /// The flow's backend. `None` if the flow began at another node, or if the backend was removed
+    /// and the flow is no longer forwarded to it.
     pub backend: Option<SocketAddr>,
-    /// The source address that the backend sees, in `nat` mode.
+    /// The source address and port after SNAT, as the backend sees them. Set only in `nat` mode.
     pub snat: Option<SocketAddr>,
-    /// The state's name; `returned` where it began at another node, which has it back.
+    /// The name of the flow's state. `returned` means that the flow began at the VIP's previous
+    /// owner and is forwarded back to that node.
     pub state: String,
-    /// For how long it has been silent, in seconds.
-    pub idle: u32,
+    /// Seconds since the flow's last packet.
+    #[serde(rename = "idle")]
+    pub idle_secs: u32,
 }
 
-/// What would become of a packet.
+/// The result of a dry run of the kernel program on a test packet, as shown by `naru explain`.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Explanation {
-    /// The way out of the program.
+    /// The name of the verdict that the kernel program reached.
     pub verdict: String,
-    /// What that means.
-    pub meaning: String,
-    /// The interface it would come in by.
+    /// A human-readable description of the verdict.
+    #[serde(rename = "meaning")]
+    pub verdict_description: String,
+    /// The ingress interface of the test packet.
     pub interface: String,
-    /// The service that it reaches.
+    /// The service that the packet matched, if any.
     pub service: Option<String>,
-    /// The slot of its table that was consulted.
+    /// The index of the slot that was looked up in the service's slot table.
     pub slot: Option<u32>,
-    /// Whether an existing flow named the backend.
-    pub from_flow: bool,
-    /// The backend.
+    /// Whether the backend came from an existing flow entry.
+    #[serde(rename = "from_flow")]
+    pub matched_flow_entry: bool,
+    /// The selected backend, if any.
     pub backend: Option<SocketAddr>,
-    /// `local` or `nat`.
+    /// The forwarding mode of the selected backend: `local`, `nat` or `dsr`.
     pub mode: Option<String>,
     /// Source of the rewritten packet.
     pub source: Option<SocketAddr>,
     /// Destination of the rewritten packet.
     pub destination: Option<SocketAddr>,
-    /// Source and destination of the UDP datagram that takes it to another node.
+    /// The outer source and destination, if the packet is encapsulated in GUE on its way to another
+    /// node.
     #[serde(default)]
-    pub inside: Option<[SocketAddr; 2]>,
-    /// The interface it would leave by; none where the stack delivers.
+    #[serde(rename = "inside")]
+    pub tunnel_endpoints: Option<[SocketAddr; 2]>,
+    /// The egress interface. `None` if the packet is passed to the local network stack.
     pub egress: Option<String>,
-    /// Why clients get no answer from that backend all the same.
+    /// The reason why clients get no reply from the selected backend despite the verdict, according
+    /// to the node's self-test.
     #[serde(default)]
-    pub lost: Option<String>,
+    #[serde(rename = "lost")]
+    pub self_test_failure: Option<String>,
 }
 
-/// [`Protocol`] as its lower-case name.
+/// Serializes a [`Protocol`] as its lower-case name.
 mod protocol {
     use lb_common::Protocol;
     use serde::{Deserialize, Deserializer, Serializer, de::Error};

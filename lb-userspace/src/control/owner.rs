@@ -1,4 +1,4 @@
-//! Elections and members, as the CLI shows them.
+//! Election results and gossip membership, in the form that the control socket returns.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,155 +7,189 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use crate::election::{self, Nobody, Objection, Outcome, Standing, Subject};
+use crate::election::{
+    self, ElectionOutcome, IneligibleReason, MemberElectionState, NoOwnerReason, VipGroup,
+};
 
-/// The election for one address.
+/// The election result for one VIP, as shown by `naru owner`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Owner {
-    /// The address that was asked for.
+pub struct ElectionReport {
+    /// The VIP that the request specified.
     pub ip: IpAddr,
-    /// The addresses that stay on the same node, that one among them.
-    pub together: Vec<IpAddr>,
-    /// The services on them; none where no service has the address.
+    /// All VIPs that fail over together with `ip`, including `ip` itself.
+    #[serde(rename = "together")]
+    pub group_addresses: Vec<IpAddr>,
+    /// The services that use the VIP group. Empty if no service has the address.
     pub services: Vec<String>,
-    /// Who announces it.
+    /// The node that announces the VIP, if any.
     pub owner: Option<String>,
-    /// Why nobody does.
-    pub nobody: Option<Nobody>,
-    /// Candidates in their order, and behind them those that are none.
-    pub order: Vec<Place>,
+    /// The reason why no node announces the VIP. `None` if it has an owner.
+    #[serde(rename = "nobody")]
+    pub no_owner_reason: Option<NoOwnerReason>,
+    /// The eligible nodes in election order, followed by the ineligible nodes.
+    #[serde(rename = "order")]
+    pub candidates: Vec<CandidateStatus>,
 }
 
-/// A node's place in the election.
+/// One node's entry in the election result for a VIP.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Place {
-    /// The node.
+pub struct CandidateStatus {
+    /// The node's name.
     pub node: String,
-    /// The weights that advertisements give it, added up.
+    /// The sum of the preference weights that L2Advertisements give the node.
     pub preference: u32,
-    /// What decides among equals: the first bytes of `sha256(node#address)`, in hexadecimal.
+    /// The tie-breaker between equal preferences: the first four bytes of `sha256(node#address)`,
+    /// in hexadecimal.
     pub hash: String,
-    /// Whether it announces the address now.
+    /// Whether the node currently announces the VIP.
     pub announces: bool,
-    /// Why it cannot be elected; none for a candidate.
-    pub objection: Option<Objection>,
-    /// What that means, or what it has found.
-    pub why: Option<String>,
+    /// The reason why the node cannot be elected. `None` if the node is eligible.
+    #[serde(rename = "objection")]
+    pub ineligible_reason: Option<IneligibleReason>,
+    /// A human-readable explanation of why the node is ineligible or does not announce the VIP.
+    #[serde(rename = "why")]
+    pub explanation: Option<String>,
 }
 
-/// The members, as gossip knows them.
+/// The status of gossip: the known members and the message counters.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Members {
-    /// Whether gossip goes on.
+pub struct GossipStatus {
+    /// Whether the gossip thread is running.
     pub running: bool,
-    /// Whether this node has listened long enough to take part.
-    pub settled: bool,
-    /// Who is there, this node among them, by name.
+    /// Whether this node has listened to gossip long enough to take part in elections.
+    #[serde(rename = "settled")]
+    pub converged: bool,
+    /// The live members, including this node, by name.
     pub members: BTreeMap<String, MemberStatus>,
-    /// Who has gone without a word.
+    /// The names of members that stopped responding without announcing a shutdown.
     pub lost: Vec<String>,
-    /// Messages that came.
+    /// Number of gossip messages received.
     pub received: u64,
-    /// Messages sent.
+    /// Number of gossip messages sent.
     pub sent: u64,
-    /// Datagrams that were ignored: of another key, or forged.
+    /// Number of datagrams that failed authentication, because they use a different key or are
+    /// forged.
     pub rejected: u64,
-    /// Messages that were too long to be sent.
+    /// Number of messages that were too large for a datagram and were not sent.
     pub oversized: u64,
 }
 
-/// A member.
+/// The status of one live gossip member.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct MemberStatus {
-    /// Where it gossips.
+    /// The member's gossip address.
     pub address: SocketAddr,
-    /// `ready`, `starting`, `held down` or `leaving`.
+    /// The member's state: `ready`, `starting`, `held down` or `leaving`.
     pub state: String,
-    /// The addresses that it announces.
-    pub announces: BTreeSet<IpAddr>,
+    /// The VIPs that the member announces.
+    #[serde(rename = "announces")]
+    pub announced_vips: BTreeSet<IpAddr>,
 }
 
-// === impl Owner ===
+// === impl ElectionReport ===
 
-impl Owner {
-    /// Of an election about the address; without a subject no service has it.
-    pub fn new(ip: IpAddr, subject: Option<&Subject<'_>>, outcome: &Outcome) -> Self {
-        let place = |it: &election::Place| Place {
-            node: it.node.clone(),
-            preference: it.preference,
-            hash: hash(&it.digest),
-            announces: it.claims,
-            objection: it.objection,
-            why: it.objection.map(|it| it.to_string()),
+impl ElectionReport {
+    /// Creates the report from the outcome of the election for `ip`. `group` is `None` if no
+    /// service has the address.
+    pub fn new(ip: IpAddr, group: Option<&VipGroup<'_>>, outcome: &ElectionOutcome) -> Self {
+        let candidate_status = |candidate: &election::Candidate| CandidateStatus {
+            node: candidate.node.clone(),
+            preference: candidate.preference,
+            hash: hex_prefix(&candidate.digest),
+            announces: candidate.is_announcing,
+            ineligible_reason: candidate.ineligible_reason,
+            explanation: candidate.ineligible_reason.map(|reason| reason.to_string()),
         };
         Self {
             ip,
-            together: subject.map_or(vec![ip], |it| it.addresses.iter().copied().collect()),
-            services: subject
+            group_addresses: group
+                .map_or(vec![ip], |group| group.addresses.iter().copied().collect()),
+            services: group
                 .into_iter()
-                .flat_map(|it| &it.services)
+                .flat_map(|group| &group.service_names)
                 .map(ToString::to_string)
                 .collect(),
             owner: outcome.winner.clone().ok(),
-            nobody: outcome.winner.clone().err(),
-            order: outcome.order.iter().map(place).collect(),
+            no_owner_reason: outcome.winner.clone().err(),
+            candidates: outcome.candidates.iter().map(candidate_status).collect(),
         }
     }
 
-    /// Goes by what nodes announce, rather than by what they are elected for.
-    pub fn is_seen(&mut self) {
+    /// Clears the owner if the elected node does not announce the VIP yet, so that the report shows
+    /// the actual state.
+    pub fn clear_owner_unless_announcing(&mut self) {
         let announces = |node: &String| {
-            let mut order = self.order.iter();
-            order.any(|it| it.node == *node && it.announces)
+            let mut candidates = self.candidates.iter();
+            candidates.any(|candidate| candidate.node == *node && candidate.announces)
         };
         if self.owner.as_ref().is_some_and(|node| !announces(node)) {
             self.owner = None;
-            self.nobody = Some(match self.services.is_empty() {
-                true => Nobody::NoService,
-                false => Nobody::NotYet,
+            self.no_owner_reason = Some(match self.services.is_empty() {
+                true => NoOwnerReason::NoService,
+                false => NoOwnerReason::NotYetAnnounced,
             });
         }
     }
 
-    /// Says of a node that is elected why it does not announce the address.
-    pub fn explain(&mut self, node: &str, reason: String) {
-        let mut order = self.order.iter_mut();
-        if let Some(place) = order.find(|it| it.node == node && it.objection.is_none()) {
-            place.why = Some(reason);
+    /// Records why `node` does not announce the VIP although it is eligible.
+    pub fn explain_not_announcing(&mut self, node: &str, reason: String) {
+        let mut candidates = self.candidates.iter_mut();
+        if let Some(candidate) = candidates
+            .find(|candidate| candidate.node == node && candidate.ineligible_reason.is_none())
+        {
+            candidate.explanation = Some(reason);
         }
     }
 
-    /// Adds nodes that the source knows and that are not there, in their order.
-    pub fn add_missing<'a>(&mut self, nodes: impl Iterator<Item = &'a String>, key: IpAddr) {
-        let there: BTreeSet<&str> = self.order.iter().map(|it| it.node.as_str()).collect();
-        let missing = nodes.filter(|it| !there.contains(it.as_str())).cloned();
-        let missing = election::ranking(key, missing.collect::<Vec<_>>());
+    /// Appends the configured nodes that are not live members as ineligible candidates, ranked by
+    /// their hash for `election_key`.
+    pub fn add_offline_nodes<'a>(
+        &mut self,
+        nodes: impl Iterator<Item = &'a String>,
+        election_key: IpAddr,
+    ) {
+        let listed: BTreeSet<&str> = self
+            .candidates
+            .iter()
+            .map(|candidate| candidate.node.as_str())
+            .collect();
+        let missing = nodes
+            .filter(|name| !listed.contains(name.as_str()))
+            .cloned();
+        let missing = election::rank_by_hash(election_key, missing.collect::<Vec<_>>());
         for (node, digest) in missing {
-            self.order.push(Place {
+            self.candidates.push(CandidateStatus {
                 node,
                 preference: 0,
-                hash: hash(&digest),
+                hash: hex_prefix(&digest),
                 announces: false,
-                objection: Some(Objection::NotLive),
-                why: Some(Objection::NotLive.to_string()),
+                ineligible_reason: Some(IneligibleReason::NotLive),
+                explanation: Some(IneligibleReason::NotLive.to_string()),
             });
         }
     }
 
-    /// Says what the node that was asked has found, where it cannot serve the address.
-    pub fn explain_withheld(&mut self, node: &str, reason: &str) {
-        for place in &mut self.order {
-            if place.node == node && place.objection == Some(Objection::Withheld) {
-                place.why = Some(reason.to_owned());
+    /// Replaces the generic explanation with `reason` if `node` is ineligible because it cannot
+    /// serve the VIP.
+    pub fn explain_unavailable(&mut self, node: &str, reason: &str) {
+        for candidate in &mut self.candidates {
+            if candidate.node == node
+                && candidate.ineligible_reason == Some(IneligibleReason::VipUnavailable)
+            {
+                candidate.explanation = Some(reason.to_owned());
             }
         }
     }
 }
 
 impl MemberStatus {
-    /// A member that gossips from `address` and stands so.
-    pub fn new(address: SocketAddr, standing: &Standing) -> Self {
-        let state = match (standing.leaving, standing.held_down, standing.starting) {
+    /// Creates the status of a member from its gossip address and its election state.
+    pub fn new(address: SocketAddr, election_state: &MemberElectionState) -> Self {
+        let state = match (
+            election_state.leaving,
+            election_state.held_down,
+            election_state.starting,
+        ) {
             (true, _, _) => "leaving",
             (false, true, _) => "held down",
             (false, false, false) => "ready",
@@ -164,12 +198,12 @@ impl MemberStatus {
         Self {
             address,
             state: state.to_owned(),
-            announces: standing.claims.clone(),
+            announced_vips: election_state.claimed_vips.clone(),
         }
     }
 }
 
-fn hash(digest: &[u8; 32]) -> String {
+fn hex_prefix(digest: &[u8; 32]) -> String {
     let bytes = digest.iter().take(4);
     bytes.map(|byte| format!("{byte:02x}")).collect()
 }

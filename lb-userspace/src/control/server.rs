@@ -1,4 +1,4 @@
-//! The agent's end of the control socket.
+//! The server side of the control socket, run by the agent.
 
 use std::{
     fs::{self, DirBuilder, OpenOptions, Permissions},
@@ -17,58 +17,59 @@ use tokio::{
     time::timeout,
 };
 
-use super::{MAX_REQUEST, Reply, Request, SOCKET};
+use super::{MAX_REQUEST_BYTES, Reply, Request, SOCKET_FILE};
 
-/// Name of the lock, in which its holder's process id stands.
-const LOCK: &str = "agent.lock";
-/// Clients served at a time; further ones wait.
+/// Name of the lock file in the run directory. It contains the process ID of the lock holder.
+const LOCK_FILE: &str = "agent.lock";
+/// Maximum number of clients served concurrently. Further clients wait.
 pub const MAX_CLIENTS: usize = 16;
-/// How long a client may take to state its request.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// Timeout for reading a client's request, and again for writing the reply.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A request with the way back to whoever made it.
-pub type Call = (Request, oneshot::Sender<Reply>);
+/// A request, with the channel on which to send its reply.
+pub type PendingRequest = (Request, oneshot::Sender<Reply>);
 
-/// Why the control socket could not be opened.
+/// An error from locking the run directory or opening the control socket.
 #[derive(Debug, thiserror::Error)]
 pub enum ControlError {
-    /// Another agent holds the directory.
+    /// Another agent holds the lock on the run directory.
     #[error(
         "a naru agent (pid {pid}) runs with the directory {dir}; stop it first, or use another \
          --state-dir and --pin-dir"
     )]
-    Running {
-        /// The directory.
+    AlreadyRunning {
+        /// The locked run directory.
         dir: PathBuf,
-        /// As the other one wrote it.
+        /// The other agent's process ID, read from the lock file.
         pid: String,
     },
-    /// The directory or the socket cannot be made.
+    /// The run directory, the lock file or the socket cannot be created.
     #[error("{path}: {source}")]
     File {
-        /// What.
+        /// The path that could not be created.
         path: PathBuf,
-        /// Why.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }
 
-/// The process id of the agent that holds a directory, as it wrote it; empty where nobody did.
-pub(super) fn pid(run_dir: &Path) -> String {
-    let pid = fs::read_to_string(run_dir.join(LOCK)).unwrap_or_default();
+/// Reads the agent's process ID from the lock file in `run_dir`. Returns an empty string if there
+/// is none.
+pub(super) fn read_agent_pid(run_dir: &Path) -> String {
+    let pid = fs::read_to_string(run_dir.join(LOCK_FILE)).unwrap_or_default();
     pid.trim().to_owned()
 }
 
-/// Holds the directory of the socket: at most one agent at a time has it.
-pub struct RunDir {
+/// An exclusive lock on the run directory, which ensures that only one agent uses it.
+pub struct RunDirLock {
     path: PathBuf,
     _lock: Flock<fs::File>,
 }
 
-impl RunDir {
-    /// Makes the directory, for root alone, and locks it.
+impl RunDirLock {
+    /// Creates the run directory, accessible only to root, and locks it.
     pub fn lock(path: &Path) -> Result<Self, ControlError> {
-        let failed = |path: &Path| {
+        let file_error = |path: &Path| {
             let path = path.to_path_buf();
             move |source| ControlError::File { path, source }
         };
@@ -76,68 +77,69 @@ impl RunDir {
             .recursive(true)
             .mode(0o700)
             .create(path)
-            .map_err(failed(path))?;
-        let lock = path.join(LOCK);
+            .map_err(file_error(path))?;
+        let lock_path = path.join(LOCK_FILE);
         let file = OpenOptions::new()
             .create(true)
             .truncate(false)
             .write(true)
             .mode(0o600)
-            .open(&lock)
-            .map_err(failed(&lock))?;
-        let mut held = Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|_| {
-            ControlError::Running {
+            .open(&lock_path)
+            .map_err(file_error(&lock_path))?;
+        let mut lock_file = Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|_| {
+            ControlError::AlreadyRunning {
                 dir: path.to_path_buf(),
-                pid: pid(path),
+                pid: read_agent_pid(path),
             }
         })?;
-        held.set_len(0)
-            .and_then(|()| writeln!(held, "{}", std::process::id()))
-            .map_err(failed(&lock))?;
+        lock_file
+            .set_len(0)
+            .and_then(|()| writeln!(lock_file, "{}", std::process::id()))
+            .map_err(file_error(&lock_path))?;
         Ok(Self {
             path: path.to_path_buf(),
-            _lock: held,
+            _lock: lock_file,
         })
     }
 
-    /// Opens the socket and serves it until the receiver of `calls` is dropped.
-    pub fn serve(&self, calls: mpsc::Sender<Call>) -> Result<(), ControlError> {
-        let path = self.path.join(SOCKET);
-        let failed = |source| ControlError::File {
+    /// Binds the control socket and spawns a task that forwards its requests to `requests`.
+    pub fn serve(&self, requests: mpsc::Sender<PendingRequest>) -> Result<(), ControlError> {
+        let path = self.path.join(SOCKET_FILE);
+        let file_error = |source| ControlError::File {
             path: path.clone(),
             source,
         };
-        // The lock is held, so a socket that is there is a dead agent's.
+        // This process holds the lock, so an existing socket was left by an agent that has exited.
         match fs::remove_file(&path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(file_error(error)),
             _ => {}
         }
-        let listener = UnixListener::bind(&path).map_err(failed)?;
-        fs::set_permissions(&path, Permissions::from_mode(0o600)).map_err(failed)?;
-        tokio::spawn(accept(listener, calls));
+        let listener = UnixListener::bind(&path).map_err(file_error)?;
+        fs::set_permissions(&path, Permissions::from_mode(0o600)).map_err(file_error)?;
+        tokio::spawn(accept_clients(listener, requests));
         Ok(())
     }
 }
 
-impl Drop for RunDir {
+impl Drop for RunDirLock {
     fn drop(&mut self) {
-        // Best effort: a socket that stays is taken over by the next agent.
-        let _ = fs::remove_file(self.path.join(SOCKET));
+        // Best effort: the next agent replaces a leftover socket.
+        let _ = fs::remove_file(self.path.join(SOCKET_FILE));
     }
 }
 
-async fn accept(listener: UnixListener, calls: mpsc::Sender<Call>) {
-    let places = Arc::new(Semaphore::new(MAX_CLIENTS));
-    while let Ok(place) = Arc::clone(&places).acquire_owned().await {
+async fn accept_clients(listener: UnixListener, requests: mpsc::Sender<PendingRequest>) {
+    let permits = Arc::new(Semaphore::new(MAX_CLIENTS));
+    while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
         match listener.accept().await {
             Ok((stream, _)) => {
-                let calls = calls.clone();
+                let requests = requests.clone();
                 tokio::spawn(async move {
                     let (read, write) = stream.into_split();
-                    if let Err(error) = serve(read, write, calls).await {
+                    if let Err(error) = serve_client(read, write, requests).await {
                         tracing::debug!("control socket: {error}");
                     }
-                    drop(place);
+                    drop(permit);
                 });
             }
             Err(error) => {
@@ -148,32 +150,37 @@ async fn accept(listener: UnixListener, calls: mpsc::Sender<Call>) {
     }
 }
 
-/// Serves one client: reads a request, hands it on, writes the reply.
-pub async fn serve(
+/// Serves one client: reads its request, forwards it to the agent's main loop, and writes the
+/// reply.
+pub async fn serve_client(
     read: impl AsyncRead + Unpin,
     mut write: impl AsyncWrite + Unpin,
-    calls: mpsc::Sender<Call>,
+    requests: mpsc::Sender<PendingRequest>,
 ) -> io::Result<()> {
     let mut line = String::new();
     timeout(
-        PATIENCE,
-        BufReader::new(read.take(MAX_REQUEST)).read_line(&mut line),
+        CLIENT_TIMEOUT,
+        BufReader::new(read.take(MAX_REQUEST_BYTES)).read_line(&mut line),
     )
     .await??;
     let reply = match serde_json::from_str(&line) {
-        Ok(request) => ask(request, &calls).await,
-        Err(error) => Reply::Failed(format!("the request is not understood: {error}")),
+        Ok(request) => dispatch_request(request, &requests).await,
+        Err(error) => Reply::Failed(format!("the request cannot be parsed: {error}")),
     };
     let mut bytes = serde_json::to_vec(&reply)?;
     bytes.push(b'\n');
-    timeout(PATIENCE, write.write_all(&bytes)).await??;
+    timeout(CLIENT_TIMEOUT, write.write_all(&bytes)).await??;
     Ok(())
 }
 
-/// Asks the agent as a client of its socket does.
-pub(crate) async fn ask(request: Request, calls: &mpsc::Sender<Call>) -> Reply {
+/// Sends a request to the agent's main loop and waits for the reply. Also used by in-process
+/// clients.
+pub(crate) async fn dispatch_request(
+    request: Request,
+    requests: &mpsc::Sender<PendingRequest>,
+) -> Reply {
     let (sender, reply) = oneshot::channel();
-    if calls.send((request, sender)).await.is_err() {
+    if requests.send((request, sender)).await.is_err() {
         return Reply::Failed("the agent is stopping".into());
     }
     reply

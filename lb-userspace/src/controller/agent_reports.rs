@@ -1,84 +1,93 @@
-//! What agents have found out on their LANs: addresses that no Service can have, prefixes and leases.
+//! Polls the agents' reports about their networks: unusable addresses, IPv6 prefixes and DHCP
+//! leases.
 
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 use kube::{Api, Client, api::ListParams};
-use lb_model::Learned;
-use lb_source::{cluster::causes, metallb::types::ServiceL2Status};
+use lb_model::DynamicAddresses;
+use lb_source::{cluster::format_kube_error, metallb::types::ServiceL2Status};
 use tokio::time::{Instant, timeout};
 
 use crate::k8s::{
-    errors::{is_gone, is_refused},
-    status::{self, UNUSABLE},
+    errors::{is_forbidden_or_not_found, is_not_found},
+    status::{self, UNUSABLE_KEY},
 };
 
-/// How often agents' findings are asked for, and how long an answer may take: pods come and go far more
-/// often.
-pub(super) const LOOK: Duration = Duration::from_secs(5);
+/// The interval at which the agents' reports are polled, and the timeout of each poll. Reconciles
+/// are far more frequent, because each pod change causes one.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What agents say.
+/// The facts about their networks that agents report to the controller.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub(super) struct Findings {
-    /// By node.
-    pub(super) unusable: BTreeMap<String, BTreeMap<IpAddr, String>>,
-    pub(super) learned: Learned,
+pub(super) struct AgentReports {
+    /// The addresses that must not be allocated, with the reasons, by reporting node.
+    pub(super) unusable_by_node: BTreeMap<String, BTreeMap<IpAddr, String>>,
+    pub(super) dynamic_addresses: DynamicAddresses,
 }
 
-/// Asks now and then: they change seldom.
-pub(super) struct Lan {
+/// Fetches the agents' reports from the API server. Polling suffices, because they rarely change.
+pub(super) struct AgentReportPoller {
     api: Api<ServiceL2Status>,
-    pub(super) findings: Findings,
-    looked: Option<Instant>,
-    failure: Option<String>,
+    pub(super) reports: AgentReports,
+    last_poll: Option<Instant>,
+    last_error: Option<String>,
 }
 
-impl Lan {
+impl AgentReportPoller {
     pub(super) fn new(client: Client) -> Self {
         Self {
             api: Api::default_namespaced(client),
-            findings: Findings::default(),
-            looked: None,
-            failure: None,
+            reports: AgentReports::default(),
+            last_poll: None,
+            last_error: None,
         }
     }
 
-    /// Reads what the agents say now. Where that fails, what they said last counts.
-    pub(super) async fn look(&mut self) {
-        if self.looked.is_some_and(|it| it.elapsed() < LOOK) {
+    /// Fetches the agents' reports if the poll interval has elapsed. Keeps the previous reports if
+    /// the request fails.
+    pub(super) async fn poll_if_due(&mut self) {
+        if self
+            .last_poll
+            .is_some_and(|last_poll| last_poll.elapsed() < POLL_INTERVAL)
+        {
             return;
         }
-        self.looked = Some(Instant::now());
-        let ours = ListParams::default().labels(UNUSABLE);
-        let Ok(listed) = timeout(LOOK, self.api.list(&ours)).await else {
+        self.last_poll = Some(Instant::now());
+        let with_label = ListParams::default().labels(UNUSABLE_KEY);
+        let Ok(listed) = timeout(POLL_INTERVAL, self.api.list(&with_label)).await else {
             return;
         };
         let failure = match listed {
             Ok(objects) => {
-                let said = || objects.items.iter().map(|it| &it.metadata);
-                self.findings = Findings {
-                    unusable: said().filter_map(status::unusable).collect(),
-                    learned: said().find_map(status::learned).unwrap_or_default(),
+                let metadata = || objects.items.iter().map(|object| &object.metadata);
+                self.reports = AgentReports {
+                    unusable_by_node: metadata()
+                        .filter_map(status::parse_unusable_addresses)
+                        .collect(),
+                    dynamic_addresses: metadata()
+                        .find_map(status::parse_dynamic_addresses)
+                        .unwrap_or_default(),
                 };
                 None
             }
-            // The kind is not installed.
-            Err(error) if is_gone(&error) => None,
-            Err(error) if is_refused(&error) => Some(format!(
+            // The CRD is not installed.
+            Err(error) if is_not_found(&error) => None,
+            Err(error) if is_forbidden_or_not_found(&error) => Some(format!(
                 "prefixes, leases and addresses of other hosts are unknown: {}; apply \
                  deploy/controller-rbac.yaml",
-                causes(&error)
+                format_kube_error(&error)
             )),
             Err(error) => Some(format!(
                 "prefixes, leases and addresses of other hosts are unknown: {}",
-                causes(&error)
+                format_kube_error(&error)
             )),
         };
         if let Some(failure) = failure
             .as_ref()
-            .filter(|it| self.failure.as_ref() != Some(*it))
+            .filter(|failure| self.last_error.as_ref() != Some(*failure))
         {
             tracing::warn!("{failure}");
         }
-        self.failure = failure;
+        self.last_error = failure;
     }
 }

@@ -1,34 +1,40 @@
-//! What need not be worked out again.
+//! Caches the last assignment, so that changes to endpoints alone do not cause a full reconcile.
 
-use lb_source::cluster::Scene;
+use lb_source::cluster::ClusterSnapshot;
 
 use crate::ipam::Assignment;
 
-/// Who has which address, and of what that was worked out.
-pub(super) struct Settled {
-    scene: Scene,
+/// An address assignment and the cluster snapshot from which it was computed.
+pub(super) struct CachedAssignment {
+    snapshot: ClusterSnapshot,
     assignment: Assignment,
 }
 
-impl Settled {
-    /// What `scene` came to, all of which is written down.
-    pub(super) fn new(scene: Scene, assignment: Assignment) -> Self {
-        Self { scene, assignment }
+impl CachedAssignment {
+    /// Caches the assignment for `snapshot`. All of its status writes must have succeeded.
+    pub(super) fn new(snapshot: ClusterSnapshot, assignment: Assignment) -> Self {
+        Self {
+            snapshot,
+            assignment,
+        }
     }
 
-    /// Whether it is the same of this scene, in which endpoints alone may be others: they come and go
-    /// all day. It is of that one then.
-    pub(super) fn holds(&mut self, scene: &Scene) -> bool {
-        if !self.scene.is_of_same_objects(scene) {
+    /// Tries to carry the cached assignment over to a newer snapshot. Returns `true` if only
+    /// endpoints have changed, which happens constantly, and the change cannot affect any address.
+    pub(super) fn try_reuse_for(&mut self, snapshot: &ClusterSnapshot) -> bool {
+        if !self.snapshot.has_same_objects(snapshot) {
             return false;
         }
-        let (Ok(before), Ok(now)) = (&mut self.scene.outcome, &scene.outcome) else {
+        let (Ok(previous), Ok(current)) = (&mut self.snapshot.load_result, &snapshot.load_result)
+        else {
             return false;
         };
-        let holds =
-            before.notes == now.notes && self.assignment.follow(&before.desired, &now.desired);
-        before.desired.clone_from(&now.desired);
-        holds
+        let reusable = previous.warnings == current.warnings
+            && self
+                .assignment
+                .try_update_endpoints(&previous.desired, &current.desired);
+        previous.desired.clone_from(&current.desired);
+        reusable
     }
 }
 
@@ -36,18 +42,18 @@ impl Settled {
 mod tests {
     use std::{net::SocketAddr, sync::Arc};
 
-    use lb_model::{Condition, Endpoint};
+    use lb_model::{Endpoint, EndpointCondition};
     use lb_source::{
-        Note, Origin,
-        kubernetes::{self, Known, Objects, Sourced, Terms},
+        Origin, Warning,
+        kubernetes::{self, Objects, Sourced, TranslateOptions, TranslationCache},
     };
     use serde_json::json;
 
     use super::*;
-    use crate::ipam::{self, Authority, Ledger};
+    use crate::ipam::{self, Allocator, Ledger};
 
-    fn scene() -> Scene {
-        fn sourced<T: serde::de::DeserializeOwned>(
+    fn example_snapshot() -> ClusterSnapshot {
+        fn cluster_objects<T: serde::de::DeserializeOwned>(
             value: serde_json::Value,
         ) -> Vec<Arc<Sourced<T>>> {
             vec![Arc::new(Sourced {
@@ -70,78 +76,84 @@ mod tests {
             "spec": { "addresses": ["192.168.56.10-192.168.56.20"] },
         });
         let objects = Objects {
-            services: sourced(service),
-            pools: sourced(pool),
+            services: cluster_objects(service),
+            pools: cluster_objects(pool),
             ..Objects::default()
         };
-        let terms = Terms {
-            pooled: true,
-            ..Terms::default()
+        let options = TranslateOptions {
+            pools_only: true,
+            ..TranslateOptions::default()
         };
-        let outcome = kubernetes::translate(objects.clone(), &terms, &mut Known::default());
-        Scene {
-            outcome,
+        let outcome =
+            kubernetes::translate(objects.clone(), &options, &mut TranslationCache::default());
+        ClusterSnapshot {
+            load_result: outcome,
             services: objects.services,
             pools: objects.pools,
-            advertisements: Vec::new(),
-            config: None,
-            gateways: Arc::default(),
+            l2_advertisements: Vec::new(),
+            legacy_config_map: None,
+            gateway_plan: Arc::default(),
         }
     }
 
-    fn with_pod(scene: &Scene, at: &str) -> Scene {
-        let mut scene = scene.clone();
-        let at: SocketAddr = at.parse().unwrap();
+    fn with_endpoint(snapshot: &ClusterSnapshot, address: &str) -> ClusterSnapshot {
+        let mut snapshot = snapshot.clone();
+        let address: SocketAddr = address.parse().unwrap();
         let endpoint = Endpoint {
             weight: 1,
-            condition: Condition::Ready,
+            condition: EndpointCondition::Ready,
             node: None,
             name: None,
             hints: None,
         };
-        let services = &mut scene.outcome.as_mut().unwrap().desired.services;
-        services.change(
+        let services = &mut snapshot.load_result.as_mut().unwrap().desired.services;
+        services.update_where(
             |_, _| true,
-            |_, it| drop(it.endpoints.insert(at, endpoint.clone())),
+            |_, service| drop(service.endpoints.insert(address, endpoint.clone())),
         );
-        scene
+        snapshot
     }
 
-    fn settled(scene: &Scene) -> Settled {
-        let desired = &scene.outcome.as_ref().unwrap().desired;
-        let assignment = ipam::assign(desired, &Ledger::default(), Authority::This);
+    fn cache_assignment(snapshot: &ClusterSnapshot) -> CachedAssignment {
+        let desired = &snapshot.load_result.as_ref().unwrap().desired;
+        let assignment = ipam::assign(desired, &Ledger::default(), Allocator::Standalone);
         assert_eq!(assignment.addresses.len(), 1);
-        Settled::new(scene.clone(), assignment)
+        CachedAssignment::new(snapshot.clone(), assignment)
     }
 
     #[test]
-    fn pods_that_come_are_no_matter_of_addresses_unless_they_have_one_of_a_pool() {
-        let scene = scene();
-        let mut settled = settled(&scene);
-        let one = with_pod(&scene, "10.244.1.2:8080");
-        assert!(settled.holds(&scene) && settled.holds(&one));
-        let two = with_pod(&one, "10.244.1.3:8080");
+    fn endpoint_changes_keep_the_cache_valid_unless_an_endpoint_has_a_pool_address() {
+        let snapshot = example_snapshot();
+        let mut cached = cache_assignment(&snapshot);
+        let one_endpoint = with_endpoint(&snapshot, "10.244.1.2:8080");
+        assert!(cached.try_reuse_for(&snapshot) && cached.try_reuse_for(&one_endpoint));
+        let two_endpoints = with_endpoint(&one_endpoint, "10.244.1.3:8080");
         assert!(
-            settled.holds(&two) && settled.holds(&one),
-            "from where it is"
+            cached.try_reuse_for(&two_endpoints) && cached.try_reuse_for(&one_endpoint),
+            "each snapshot is compared with the previous one"
         );
-        assert!(!settled.holds(&with_pod(&one, "192.168.56.10:80")));
+        assert!(!cached.try_reuse_for(&with_endpoint(&one_endpoint, "192.168.56.10:80")));
     }
 
     #[test]
-    fn objects_that_were_read_anew_and_notes_are_looked_at() {
-        let scene = scene();
+    fn reloaded_objects_or_new_diagnostics_invalidate_the_cache() {
+        let snapshot = example_snapshot();
         assert!(
-            !settled(&scene).holds(&self::scene()),
-            "it may say something else"
+            !cache_assignment(&snapshot).try_reuse_for(&example_snapshot()),
+            "a reloaded object may have changed"
         );
-        let mut noted = scene.clone();
-        noted.outcome.as_mut().unwrap().notes.push(Note {
-            origin: Origin::Cluster,
-            object: "Service default/web".to_owned(),
-            what: "is odd".to_owned(),
-            refused: true,
-        });
-        assert!(!settled(&scene).holds(&noted));
+        let mut with_diagnostic = snapshot.clone();
+        with_diagnostic
+            .load_result
+            .as_mut()
+            .unwrap()
+            .warnings
+            .push(Warning {
+                origin: Origin::Cluster,
+                object: "Service default/web".to_owned(),
+                message: "is odd".to_owned(),
+                object_rejected: true,
+            });
+        assert!(!cache_assignment(&snapshot).try_reuse_for(&with_diagnostic));
     }
 }

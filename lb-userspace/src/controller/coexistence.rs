@@ -1,6 +1,7 @@
-//! Sharing Services with another controller, such as MetalLB's during a migration.
+//! Rules for sharing Services with another load balancer controller, such as MetalLB's during a
+//! migration.
 //!
-//! No API says whether such a controller runs, so these rules apply at all times:
+//! No API shows whether such a controller is running, so these rules always apply:
 //!
 //! - An address that another writer puts into a Service's status is adopted, if the pools allow it.
 //! - If another writer reverts this controller's write twice, further writes to that Service are
@@ -15,65 +16,67 @@ use std::{
 };
 
 use k8s_openapi::api::core::v1::Service;
-use lb_model::BalancerName;
+use lb_model::LoadBalancerName;
 use lb_source::{kubernetes, metallb::types::IpAddressPool};
 use serde_json::Value;
 
-use super::plan::{Write, name_of};
-use crate::ipam::{Entry, Ledger};
+use super::plan::{StatusWrite, namespaced_name};
+use crate::ipam::{Ledger, LedgerEntry};
 
-/// The pause after the second revert. It doubles with each further one.
-const FIRST_PAUSE: Duration = Duration::from_secs(60);
-/// The longest pause, and so the longest delay after the other controller has stopped.
-const LONGEST_PAUSE: Duration = Duration::from_secs(600);
+/// The delay before the next write to a Service after another controller has reverted two writes.
+/// It doubles with each further revert.
+const INITIAL_WRITE_BACKOFF: Duration = Duration::from_secs(60);
+/// The maximum delay between writes to a contested Service. It also bounds the wait after the other
+/// controller has stopped.
+const MAX_WRITE_BACKOFF: Duration = Duration::from_secs(600);
 
-/// The recent history of each Service's status.
+/// Tracks the recent history of each Service's status, to detect writes by another controller.
 #[derive(Default)]
-pub(super) struct Coexistence(BTreeMap<BalancerName, History>);
+pub(super) struct ForeignWriteTracker(BTreeMap<LoadBalancerName, StatusHistory>);
 
-/// The last patch of each pool's status, with its time.
+/// The last status patch of each pool and its time, for rate-limiting identical writes.
 #[derive(Default)]
-pub(super) struct PoolWrites(BTreeMap<BalancerName, (Value, Instant)>);
+pub(super) struct PoolWriteLimiter(BTreeMap<LoadBalancerName, (Value, Instant)>);
 
 #[derive(Default)]
-struct History {
+struct StatusHistory {
     uid: Option<String>,
     resource_version: Option<String>,
-    /// The addresses in the status at that version.
+    /// The addresses in the Service's status at `resource_version`.
     addresses: BTreeSet<IpAddr>,
     last_write: Option<LastWrite>,
-    /// Writes in a row that were reverted.
+    /// The number of consecutive writes that another controller has reverted.
     reverts: u32,
 }
 
 struct LastWrite {
-    at: Instant,
-    /// The version that the write replaced. The watch may still deliver it.
+    written_at: Instant,
+    /// The resource version that the write replaced. The watch may still deliver that version.
     replaced_version: Option<String>,
     addresses: BTreeSet<IpAddr>,
     reverted: bool,
 }
 
-impl Coexistence {
-    /// Reads the Services' status. Removes a ledger entry if another writer has replaced its
-    /// addresses, so that the next assignment starts from the status.
-    pub(super) fn observe<'a>(
+impl ForeignWriteTracker {
+    /// Records the current status of each Service. Removes a Service's ledger entry if another
+    /// writer has replaced its addresses, so that the next allocation starts from the status.
+    pub(super) fn observe_services<'a>(
         &mut self,
         services: impl Iterator<Item = &'a Service>,
         ledger: &mut Ledger,
     ) {
         let mut previous = std::mem::take(&mut self.0);
         for service in services {
-            let name = name_of(&service.metadata);
+            let name = namespaced_name(&service.metadata);
             let history = previous.remove(&name);
             let history = history.filter(|history| history.uid == service.metadata.uid);
             let mut history = history.unwrap_or_default();
-            let ingress = kubernetes::ingress(service).iter();
+            let ingress = kubernetes::load_balancer_ingress(service).iter();
             let addresses = ingress.filter_map(|entry| entry.ip.as_deref()?.parse().ok());
             let addresses: BTreeSet<IpAddr> = addresses.collect();
             let written = history.last_write.as_ref().map(|write| &write.addresses);
             let is_foreign = addresses != history.addresses && written != Some(&addresses);
-            let differs = |entry: &Entry| entry.addresses != addresses;
+            let differs = |entry: &LedgerEntry| entry.addresses != addresses;
             if is_foreign && !addresses.is_empty() && ledger.get(&name).is_some_and(differs) {
                 ledger.remove(&name);
             }
@@ -84,11 +87,16 @@ impl Coexistence {
         }
     }
 
-    /// Removes the writes that have to wait. Returns whether there are any.
-    pub(super) fn postpone_contested(&mut self, writes: &mut Vec<Write>, now: Instant) -> bool {
+    /// Removes the writes to Services that are in backoff because another controller keeps
+    /// reverting them. Returns whether any write was removed.
+    pub(super) fn postpone_contested_writes(
+        &mut self,
+        writes: &mut Vec<StatusWrite>,
+        now: Instant,
+    ) -> bool {
         let planned = writes.len();
         writes.retain(|write| {
-            let name = write.balancer();
+            let name = write.namespaced_name();
             let history = self.0.get_mut(&name);
             history.is_none_or(|history| history.may_write(&name, now))
         });
@@ -96,11 +104,11 @@ impl Coexistence {
     }
 
     /// Records the writes that the API server has accepted.
-    pub(super) fn record_writes(&mut self, writes: &[Write], now: Instant) {
+    pub(super) fn record_writes(&mut self, writes: &[StatusWrite], now: Instant) {
         for write in writes {
-            if let Some(history) = self.0.get_mut(&write.balancer()) {
+            if let Some(history) = self.0.get_mut(&write.namespaced_name()) {
                 history.last_write = Some(LastWrite {
-                    at: now,
+                    written_at: now,
                     replaced_version: history.resource_version.clone(),
                     addresses: write.addresses(),
                     reverted: false,
@@ -110,42 +118,46 @@ impl Coexistence {
     }
 }
 
-impl PoolWrites {
-    /// Removes the writes that repeat a recent one, and records the others.
-    pub(super) fn postpone_repeated<'a>(
+impl PoolWriteLimiter {
+    /// Removes the pool status writes that repeat a recent write, and records the remaining ones.
+    pub(super) fn postpone_repeated_writes<'a>(
         &mut self,
         pools: impl Iterator<Item = &'a IpAddressPool>,
-        writes: &mut Vec<Write>,
+        writes: &mut Vec<StatusWrite>,
         now: Instant,
     ) {
-        // A pool without a status is new, whatever was written under its name.
+        // A pool without a status is newly created, so earlier writes under its name do not count.
         let with_status = pools.filter(|pool| pool.status.is_some());
-        let with_status: BTreeSet<_> = with_status.map(|pool| name_of(&pool.metadata)).collect();
+        let with_status: BTreeSet<_> = with_status
+            .map(|pool| namespaced_name(&pool.metadata))
+            .collect();
         self.0.retain(|name, (_, at)| {
-            with_status.contains(name) && now.duration_since(*at) < FIRST_PAUSE
+            with_status.contains(name) && now.duration_since(*at) < INITIAL_WRITE_BACKOFF
         });
         writes.retain(|write| {
-            let last = self.0.get(&write.balancer());
+            let last = self.0.get(&write.namespaced_name());
             let repeats = last.is_some_and(|(patch, _)| *patch == write.patch);
             if !repeats {
-                self.0.insert(write.balancer(), (write.patch.clone(), now));
+                self.0
+                    .insert(write.namespaced_name(), (write.patch.clone(), now));
             }
             !repeats
         });
     }
 }
 
-impl History {
-    /// Counts a revert of the last write, and checks whether the pause after it is over.
-    fn may_write(&mut self, name: &BalancerName, now: Instant) -> bool {
+impl StatusHistory {
+    /// Returns whether the Service's status may be written now. Counts a revert if the last write
+    /// was undone, and applies the backoff from the second revert on.
+    fn may_write(&mut self, name: &LoadBalancerName, now: Instant) -> bool {
         let Some(last) = &mut self.last_write else {
             return true;
         };
         if last.replaced_version == self.resource_version {
             return true;
         }
-        let elapsed = now.duration_since(last.at);
-        if !last.reverted && (last.addresses == self.addresses || elapsed > LONGEST_PAUSE) {
+        let elapsed = now.duration_since(last.written_at);
+        if !last.reverted && (last.addresses == self.addresses || elapsed > MAX_WRITE_BACKOFF) {
             self.reverts = 0;
             return true;
         }
@@ -154,8 +166,8 @@ impl History {
         let Some(doublings) = self.reverts.checked_sub(2) else {
             return true;
         };
-        let pause = FIRST_PAUSE.saturating_mul(2_u32.saturating_pow(doublings));
-        let pause = pause.min(LONGEST_PAUSE);
+        let pause = INITIAL_WRITE_BACKOFF.saturating_mul(2_u32.saturating_pow(doublings));
+        let pause = pause.min(MAX_WRITE_BACKOFF);
         if is_new {
             tracing::warn!(
                 "another controller keeps changing the addresses of Service {name}; leaving its \

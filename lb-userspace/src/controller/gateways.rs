@@ -6,45 +6,56 @@ use kube::{
     Api, Client,
     api::{DynamicObject, Patch, PatchParams},
 };
-use lb_model::BalancerName;
+use lb_model::LoadBalancerName;
 use lb_source::{
-    cluster::causes,
-    gateway::{Assigned, Plan, StatusPatch},
+    cluster::format_kube_error,
+    gateway::{GatewayAllocation, GatewayPlan, StatusPatch},
 };
 
-use super::write::AT_ONCE;
+use super::write::MAX_CONCURRENT_WRITES;
 use crate::{
     ipam::Assignment,
-    k8s::errors::{is_conflict, is_gone},
+    k8s::errors::{is_conflict, is_not_found},
 };
 
-/// Updates each status that is out of date. Returns the failures.
-pub(super) async fn write(client: Client, plan: &Plan, assignment: &Assignment) -> Vec<String> {
-    let patches = plan.patches(&|it| assigned(it, assignment), &Time(Timestamp::now()));
+/// Patches the status of each GatewayClass, Gateway and route that is out of date. Returns an error
+/// message for each failed patch.
+pub(super) async fn write_statuses(
+    client: Client,
+    plan: &GatewayPlan,
+    assignment: &Assignment,
+) -> Vec<String> {
+    let patches = plan.status_patches(
+        &|name| gateway_allocation(name, assignment),
+        &Time(Timestamp::now()),
+    );
     stream::iter(patches)
-        .map(|it| failure(client.clone(), it))
-        .buffer_unordered(AT_ONCE)
-        .filter_map(|it| async { it })
+        .map(|patch| try_patch_status(client.clone(), patch))
+        .buffer_unordered(MAX_CONCURRENT_WRITES)
+        .filter_map(|failure| async { failure })
         .collect()
         .await
 }
 
-fn assigned(name: &BalancerName, assignment: &Assignment) -> Assigned {
+fn gateway_allocation(name: &LoadBalancerName, assignment: &Assignment) -> GatewayAllocation {
     let addresses = assignment.addresses.get(name).cloned().unwrap_or_default();
     let refusal = match assignment
-        .refused
+        .errors
         .get(name)
-        .or(assignment.lacking.get(name))
+        .or(assignment.second_family_errors.get(name))
     {
         _ if assignment.desired.pools.is_empty() => {
             Some("there is no pool; define an IPAddressPool".to_owned())
         }
-        why => why.map(ToString::to_string),
+        error => error.map(ToString::to_string),
     };
-    Assigned { addresses, refusal }
+    GatewayAllocation {
+        addresses,
+        error: refusal,
+    }
 }
 
-async fn failure(client: Client, write: StatusPatch) -> Option<String> {
+async fn try_patch_status(client: Client, write: StatusPatch) -> Option<String> {
     let StatusPatch {
         resource,
         namespace,
@@ -57,11 +68,15 @@ async fn failure(client: Client, write: StatusPatch) -> Option<String> {
     };
     let (params, patch) = (PatchParams::default(), Patch::Merge(patch));
     let error = api.patch_status(&name, &params, &patch).await.err()?;
-    // The watch delivers the newer version, or the deletion.
-    if is_conflict(&error) || is_gone(&error) {
+    // Not a failure: the watch will deliver the newer version or the deletion.
+    if is_conflict(&error) || is_not_found(&error) {
         return None;
     }
-    let namespace = namespace.map(|it| it + "/").unwrap_or_default();
-    let (kind, why) = (resource.kind, causes(&error));
-    Some(format!("{kind} {namespace}{name} cannot be written: {why}"))
+    let namespace = namespace
+        .map(|namespace| namespace + "/")
+        .unwrap_or_default();
+    let (kind, cause) = (resource.kind, format_kube_error(&error));
+    Some(format!(
+        "{kind} {namespace}{name} cannot be written: {cause}"
+    ))
 }

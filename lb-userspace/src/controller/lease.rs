@@ -1,9 +1,9 @@
-//! Which of several controllers works: the one that holds a Lease (`coordination.k8s.io/v1`).
+//! Leader election among controllers, with a Kubernetes Lease (`coordination.k8s.io/v1`).
 //!
-//! By the rules of client-go's `leaderelection`, so that the durations mean what people know:
-//! a holder says again and again that it is there; when it has been silent for as long as it said
-//! it might be, by the clock of whoever watches it, another one takes over. No clocks are compared.
-//! No crate that does so goes with this release of the client.
+//! It follows client-go's `leaderelection`, so the durations have their usual meaning. The leader
+//! renews the Lease periodically. Another controller takes over once the Lease has been unchanged
+//! for the lease duration, measured on that controller's own clock, so clocks are never compared.
+//! No leader election crate is compatible with this version of `kube`.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use k8s_openapi::{
     jiff::Timestamp,
 };
 use kube::{Api, Client, api::PostParams};
-use lb_source::cluster::causes;
+use lb_source::cluster::format_kube_error;
 use tokio::{
     sync::watch,
     task::JoinHandle,
@@ -22,168 +22,201 @@ use tokio::{
 
 use crate::k8s::errors::is_conflict;
 
-/// A holder that was silent for so long holds it no more.
-const DURATION: Duration = Duration::from_secs(15);
-/// A holder that could not renew it for so long stops before another one may begin.
-const DEADLINE: Duration = Duration::from_secs(10);
-/// From one attempt to the next.
-const PERIOD: Duration = Duration::from_secs(2);
-/// An attempt that takes longer has failed.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// The time without a renewal after which another controller may take over the Lease.
+const LEASE_DURATION: Duration = Duration::from_secs(15);
+/// The time without a successful renewal after which the leader steps down. It is shorter than the
+/// lease duration, so two leaders never overlap.
+const RENEW_DEADLINE: Duration = Duration::from_secs(10);
+/// The interval between attempts to acquire or renew the Lease.
+const RETRY_PERIOD: Duration = Duration::from_secs(2);
+/// The timeout of one attempt to acquire, renew or release the Lease.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A Lease, and who wants it.
+/// Identifies the Lease for leader election, and the controller that competes for it.
 #[derive(Clone, Debug)]
-pub(super) struct Seat {
-    /// Its namespace.
+pub(super) struct LeaseLock {
+    /// The namespace of the Lease object.
     pub(super) namespace: String,
-    /// Its name.
+    /// The name of the Lease object.
     pub(super) name: String,
-    /// What this controller is called; no other one may be.
+    /// This controller's `holderIdentity`. It must be unique among the controllers.
     pub(super) identity: String,
 }
 
-/// Wants a Lease, and keeps it, until it is released.
+/// A handle to the background task that acquires the Lease and renews it until it is released.
 #[derive(Debug)]
-pub(super) struct Candidate {
-    /// Until when it is held.
-    held: watch::Receiver<Option<Instant>>,
+pub(super) struct LeaderElector {
+    /// The time until which this controller may act as leader. `None` if it does not hold the
+    /// Lease.
+    leader_until: watch::Receiver<Option<Instant>>,
     stop: watch::Sender<bool>,
     task: JoinHandle<()>,
 }
 
-impl Candidate {
-    pub(super) fn stand(client: Client, seat: Seat) -> Self {
-        let (held, receiver) = watch::channel(None);
+impl LeaderElector {
+    pub(super) fn spawn(client: Client, lock: LeaseLock) -> Self {
+        let (leader_until, receiver) = watch::channel(None);
         let (stop, stopped) = watch::channel(false);
-        let attempts = Attempts {
-            api: Api::namespaced(client, &seat.namespace),
-            seat,
-            seen: None,
-            told: None,
+        let election = ElectionLoop {
+            api: Api::namespaced(client, &lock.namespace),
+            lock,
+            observed_version: None,
+            last_log_message: None,
         };
         Self {
-            held: receiver,
+            leader_until: receiver,
             stop,
-            task: tokio::spawn(attempts.run(held, stopped)),
+            task: tokio::spawn(election.run(leader_until, stopped)),
         }
     }
 
-    /// Whether it is held just now.
-    pub(super) fn is_elected(&self) -> bool {
-        self.held
+    /// Returns whether this controller holds the Lease and its renew deadline has not passed.
+    pub(super) fn is_leader(&self) -> bool {
+        self.leader_until
             .borrow()
             .is_some_and(|until| Instant::now() < until)
     }
 
-    /// Until it is held.
-    pub(super) async fn elected(&self) {
-        let mut held = self.held.clone();
-        while !self.is_elected() {
-            if held.changed().await.is_err() {
+    /// Waits until this controller is the leader.
+    pub(super) async fn wait_for_leadership(&self) {
+        let mut leader_until = self.leader_until.clone();
+        while !self.is_leader() {
+            if leader_until.changed().await.is_err() {
                 std::future::pending::<()>().await;
             }
         }
     }
 
-    /// Until it is not.
-    pub(super) async fn deposed(&self) {
-        let mut held = self.held.clone();
+    /// Waits until this controller is no longer the leader.
+    pub(super) async fn wait_for_leadership_loss(&self) {
+        let mut leader_until = self.leader_until.clone();
         loop {
-            let Some(until) = *held.borrow_and_update() else {
+            let Some(until) = *leader_until.borrow_and_update() else {
                 return;
             };
             tokio::select! {
                 () = sleep_until(until) => return,
-                changed = held.changed() => if changed.is_err() {
+                changed = leader_until.changed() => if changed.is_err() {
                     return;
                 }
             }
         }
     }
 
-    /// Gives it up, so that another one need not wait.
-    pub(super) async fn resign(self) {
+    /// Stops the election task and releases the Lease, so that another controller need not wait for
+    /// it to expire.
+    pub(super) async fn release_lease(self) {
         let _ = self.stop.send(true);
-        // A server that is away has it run out.
-        let _ = timeout(PATIENCE, self.task).await;
+        // If the API server is unreachable, the Lease simply expires.
+        let _ = timeout(ATTEMPT_TIMEOUT, self.task).await;
     }
 }
 
-/// The Lease as one who wants it sees it.
-struct Attempts {
+/// The state of the background task that acquires and renews the Lease.
+struct ElectionLoop {
     api: Api<Lease>,
-    seat: Seat,
-    /// Its version when it changed last, and when that was seen.
-    seen: Option<(String, Instant)>,
-    /// What was said last.
-    told: Option<String>,
+    lock: LeaseLock,
+    /// The Lease's latest resource version, and the local time at which that version was first
+    /// observed.
+    observed_version: Option<(String, Instant)>,
+    /// The last logged message, to avoid repeating it.
+    last_log_message: Option<String>,
 }
 
-impl Attempts {
-    async fn run(mut self, held: watch::Sender<Option<Instant>>, mut stop: watch::Receiver<bool>) {
+impl ElectionLoop {
+    async fn run(
+        mut self,
+        leader_until: watch::Sender<Option<Instant>>,
+        mut stop: watch::Receiver<bool>,
+    ) {
         loop {
-            let began = Instant::now();
-            match timeout(PATIENCE, self.attempt()).await {
+            let started = Instant::now();
+            match timeout(ATTEMPT_TIMEOUT, self.try_acquire_or_renew()).await {
                 Ok(Ok(Some(true))) => {
-                    self.tell(format!("{} holds {}", self.seat.identity, self.label()));
-                    held.send_replace(Some(began + DEADLINE));
+                    self.log_if_changed(format!(
+                        "{} holds {}",
+                        self.lock.identity,
+                        self.display_name()
+                    ));
+                    leader_until.send_replace(Some(started + RENEW_DEADLINE));
                 }
                 Ok(Ok(Some(false))) => {
-                    held.send_replace(None);
+                    leader_until.send_replace(None);
                 }
-                // What somebody wrote meanwhile is read the next time; it need be no holder.
+                // A write conflict does not prove that the holder changed. The next attempt reads
+                // the new version.
                 Ok(Ok(None)) => {}
-                Ok(Err(error)) => self.tell(format!("{}: {}", self.label(), causes(&error))),
-                Err(_) => self.tell(format!("{}: the API server does not answer", self.label())),
+                Ok(Err(error)) => self.log_if_changed(format!(
+                    "{}: {}",
+                    self.display_name(),
+                    format_kube_error(&error)
+                )),
+                Err(_) => self.log_if_changed(format!(
+                    "{}: the API server does not answer",
+                    self.display_name()
+                )),
             }
             tokio::select! {
-                () = sleep(PERIOD) => {}
+                () = sleep(RETRY_PERIOD) => {}
                 _ = stop.changed() => break,
             }
         }
-        if held.send_replace(None).is_some() {
+        if leader_until.send_replace(None).is_some() {
             match self.release().await {
-                Ok(()) => self.tell(format!("{} is given up", self.label())),
+                Ok(()) => self.log_if_changed(format!("{} was released", self.display_name())),
                 Err(error) => {
-                    self.tell(format!("{} will expire: {}", self.label(), causes(&error)));
+                    self.log_if_changed(format!(
+                        "{} will expire: {}",
+                        self.display_name(),
+                        format_kube_error(&error)
+                    ));
                 }
             }
         }
     }
 
-    /// Takes it or renews it; says whether it is held, where nobody else wrote at the same time.
-    async fn attempt(&mut self) -> kube::Result<Option<bool>> {
-        let Some(lease) = self.api.get_opt(&self.seat.name).await? else {
-            let lease = self.lease(ObjectMeta::default(), None);
-            return taken(self.api.create(&PostParams::default(), &lease).await);
+    /// Tries to acquire or renew the Lease. Returns whether this controller holds it, or `None`
+    /// after a conflicting write.
+    async fn try_acquire_or_renew(&mut self) -> kube::Result<Option<bool>> {
+        let Some(lease) = self.api.get_opt(&self.lock.name).await? else {
+            let lease = self.build_lease(ObjectMeta::default(), None);
+            return interpret_lease_write(self.api.create(&PostParams::default(), &lease).await);
         };
         let version = lease.metadata.resource_version.clone().unwrap_or_default();
-        if self.seen.as_ref().is_none_or(|(seen, _)| *seen != version) {
-            self.seen = Some((version, Instant::now()));
+        if self
+            .observed_version
+            .as_ref()
+            .is_none_or(|(observed, _)| *observed != version)
+        {
+            self.observed_version = Some((version, Instant::now()));
         }
         let spec = lease.spec.unwrap_or_default();
         let holder = spec.holder_identity.clone().unwrap_or_default();
-        if !holder.is_empty() && holder != self.seat.identity {
-            let silent = spec.lease_duration_seconds.unwrap_or_default();
-            let silent = Duration::from_secs(u64::try_from(silent).unwrap_or_default());
-            let since = self
-                .seen
+        if !holder.is_empty() && holder != self.lock.identity {
+            let lease_seconds = spec.lease_duration_seconds.unwrap_or_default();
+            let lease_duration =
+                Duration::from_secs(u64::try_from(lease_seconds).unwrap_or_default());
+            let unchanged_for = self
+                .observed_version
                 .as_ref()
-                .map_or(Duration::ZERO, |(_, at)| at.elapsed());
-            if since <= silent {
-                self.tell(format!("{} is held by {holder}: waiting", self.label()));
+                .map_or(Duration::ZERO, |(_, observed_at)| observed_at.elapsed());
+            if unchanged_for <= lease_duration {
+                self.log_if_changed(format!(
+                    "{} is held by {holder}: waiting",
+                    self.display_name()
+                ));
                 return Ok(Some(false));
             }
         }
-        let lease = self.lease(lease.metadata, Some(spec));
-        taken(self.replace(&lease).await)
+        let lease = self.build_lease(lease.metadata, Some(spec));
+        interpret_lease_write(self.replace(&lease).await)
     }
 
-    /// Lets go of it, where it is still ours.
+    /// Clears the Lease's holder if this controller still holds it.
     async fn release(&self) -> kube::Result<()> {
-        let mut lease = self.api.get(&self.seat.name).await?;
+        let mut lease = self.api.get(&self.lock.name).await?;
         let spec = lease.spec.get_or_insert_default();
-        if spec.holder_identity.as_ref() == Some(&self.seat.identity) {
+        if spec.holder_identity.as_ref() == Some(&self.lock.identity) {
             spec.holder_identity = None;
             spec.lease_duration_seconds = Some(1);
             self.replace(&lease).await?;
@@ -193,47 +226,52 @@ impl Attempts {
 
     async fn replace(&self, lease: &Lease) -> kube::Result<Lease> {
         let params = PostParams::default();
-        self.api.replace(&self.seat.name, &params, lease).await
+        self.api.replace(&self.lock.name, &params, lease).await
     }
 
-    /// It as it is to be, in place of what it is.
-    fn lease(&self, metadata: ObjectMeta, before: Option<LeaseSpec>) -> Lease {
+    /// Builds the Lease with this controller as its holder, renewed now. `previous` is the current
+    /// spec, if the Lease exists.
+    fn build_lease(&self, metadata: ObjectMeta, previous: Option<LeaseSpec>) -> Lease {
         let now = MicroTime(Timestamp::now());
-        let before = before.unwrap_or_default();
-        let ours = before.holder_identity.as_ref() == Some(&self.seat.identity);
-        let changes = before.lease_transitions.unwrap_or_default();
+        let previous = previous.unwrap_or_default();
+        let already_held = previous.holder_identity.as_ref() == Some(&self.lock.identity);
+        let transitions = previous.lease_transitions.unwrap_or_default();
         Lease {
             metadata: ObjectMeta {
-                name: Some(self.seat.name.clone()),
-                namespace: Some(self.seat.namespace.clone()),
+                name: Some(self.lock.name.clone()),
+                namespace: Some(self.lock.namespace.clone()),
                 ..metadata
             },
             spec: Some(LeaseSpec {
-                holder_identity: Some(self.seat.identity.clone()),
-                lease_duration_seconds: i32::try_from(DURATION.as_secs()).ok(),
-                acquire_time: before.acquire_time.filter(|_| ours).or(Some(now.clone())),
+                holder_identity: Some(self.lock.identity.clone()),
+                lease_duration_seconds: i32::try_from(LEASE_DURATION.as_secs()).ok(),
+                acquire_time: previous
+                    .acquire_time
+                    .filter(|_| already_held)
+                    .or(Some(now.clone())),
                 renew_time: Some(now),
-                lease_transitions: Some(changes.saturating_add(i32::from(!ours))),
-                ..before
+                lease_transitions: Some(transitions.saturating_add(i32::from(!already_held))),
+                ..previous
             }),
         }
     }
 
-    fn label(&self) -> String {
-        format!("Lease {}/{}", self.seat.namespace, self.seat.name)
+    fn display_name(&self) -> String {
+        format!("Lease {}/{}", self.lock.namespace, self.lock.name)
     }
 
-    fn tell(&mut self, what: String) {
-        if self.told.as_ref() != Some(&what) {
-            tracing::info!("{what}");
-            self.told = Some(what);
+    fn log_if_changed(&mut self, message: String) {
+        if self.last_log_message.as_ref() != Some(&message) {
+            tracing::info!("{message}");
+            self.last_log_message = Some(message);
         }
     }
 }
 
-/// What was written is ours; none where somebody else's came between.
-fn taken<T>(written: kube::Result<T>) -> kube::Result<Option<bool>> {
-    match written {
+/// Maps the result of writing the Lease to `Some(true)` on success, and to `None` if a concurrent
+/// write caused a conflict.
+fn interpret_lease_write<T>(result: kube::Result<T>) -> kube::Result<Option<bool>> {
+    match result {
         Ok(_) => Ok(Some(true)),
         Err(error) if is_conflict(&error) => Ok(None),
         Err(error) => Err(error),

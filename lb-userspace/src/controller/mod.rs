@@ -1,11 +1,11 @@
-//! The controller: gives addresses to a cluster's Services of type LoadBalancer, and writes them
-//! down where everybody looks for them.
+//! The controller: allocates addresses to a cluster's Services of type LoadBalancer, and writes
+//! them to the Services' status.
 //!
-//! Of several controllers one works, the one that holds the [`lease`]. It begins by listing all
-//! objects, so that it knows what was given before; what Services say that they have counts, and
-//! stays with them. From then on each change is worked out as a whole, and what the objects are
-//! to say is compared with what they say. A write holds only for the version that was read: what
-//! somebody else wrote meanwhile comes by the watch, and is worked out again.
+//! If several controllers run, only the holder of the [`lease`] is active. The leader starts by
+//! listing all objects, and Services keep the addresses that are already in their status. After
+//! each change it recomputes the whole assignment and compares the desired status with the actual
+//! one. Each write to a Service is conditional on the resource version that was read. After a
+//! conflict, the watch delivers the newer version and triggers another reconcile.
 
 mod agent_reports;
 mod cache;
@@ -23,10 +23,10 @@ use std::{
 
 use anyhow::Context;
 use kube::runtime::{utils::Backoff, watcher::DefaultBackoff};
-use lb_model::BalancerName;
+use lb_model::LoadBalancerName;
 use lb_source::{
-    Note, Outcome,
-    cluster::{Cluster, Scene},
+    LoadResult, Warning,
+    cluster::{ClusterSnapshot, KubeSource},
 };
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -35,243 +35,283 @@ use tokio::{
 };
 
 use self::{
-    agent_reports::{Findings, LOOK, Lan},
-    cache::Settled,
-    coexistence::{Coexistence, PoolWrites},
-    lease::{Candidate, Seat},
-    plan::Event,
-    write::Writer,
+    agent_reports::{AgentReportPoller, AgentReports, POLL_INTERVAL},
+    cache::CachedAssignment,
+    coexistence::{ForeignWriteTracker, PoolWriteLimiter},
+    lease::{LeaderElector, LeaseLock},
+    plan::PlannedEvent,
+    write::ApiWriter,
 };
 use crate::{
-    ipam::{self, Authority, Ledger, Refusal},
-    observe::metrics::{self, ControllerPage},
+    ipam::{self, AllocationError, Allocator, Ledger},
+    observe::metrics::{self, ControllerMetrics},
 };
 
-/// The name of the Lease.
-const LEASE: &str = "naru-controller";
-/// The longest pause before what has failed is tried again.
-const LONGEST: Duration = Duration::from_secs(30);
+/// The name of the Kubernetes Lease for leader election.
+const LEASE_NAME: &str = "naru-controller";
+/// The maximum delay before a failed reconcile is retried.
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
-/// What the controller is told.
+/// The controller's startup options.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The cluster.
-    pub cluster: Cluster,
-    /// Where the Lease is; none: the namespace of its service account, or of its kubeconfig.
+    /// The connection settings for the Kubernetes API server.
+    pub cluster: KubeSource,
+    /// The namespace of the leader election Lease. Defaults to the namespace of the service account
+    /// or kubeconfig.
     pub namespace: Option<String>,
-    /// Where metrics are served; none: nowhere.
+    /// The listen address for Prometheus metrics. `None` disables them.
     pub metrics: Option<SocketAddr>,
-    /// What this controller is called; no two may have the same name.
+    /// This controller's identity in the leader election. It must be unique among the controllers.
     pub identity: String,
 }
 
-/// Runs until SIGTERM or SIGINT.
+/// Runs the controller until SIGTERM or SIGINT.
 ///
 /// # Errors
-/// Where nothing says how to reach the cluster. An API server that does not answer is asked again.
+/// Fails if no configuration for reaching the cluster is found. An unreachable API server is retried.
 pub async fn run(options: Options) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate()).context("SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("SIGINT")?;
     let client = options.cluster.client().await?;
     let namespace = options.namespace.clone();
-    let seat = Seat {
+    let lock = LeaseLock {
         namespace: namespace.unwrap_or_else(|| client.default_namespace().to_owned()),
-        name: LEASE.to_owned(),
+        name: LEASE_NAME.to_owned(),
         identity: options.identity.clone(),
     };
-    let writer = Writer::new(client.clone(), options.identity);
-    let (page, seen) = watch::channel(ControllerPage::default());
+    let writer = ApiWriter::new(client.clone(), options.identity);
+    let (metrics_sender, metrics_receiver) = watch::channel(ControllerMetrics::default());
     if let Some(address) = options.metrics {
-        let page = move || std::future::ready(Some(seen.borrow().clone()));
-        metrics::serve(metrics::listen(address).await?, None, page);
+        let current_metrics = move || std::future::ready(Some(metrics_receiver.borrow().clone()));
+        metrics::spawn_server(
+            metrics::bind_listener(address).await?,
+            None,
+            current_metrics,
+        );
     }
-    let candidate = Candidate::stand(client, seat);
+    let elector = LeaderElector::spawn(client, lock);
     let work = async {
         loop {
-            candidate.elected().await;
+            elector.wait_for_leadership().await;
             tracing::info!("assigning addresses");
             tokio::select! {
-                ended = lead(&options.cluster, &writer, &candidate, &page) => return ended,
-                () = candidate.deposed() => tracing::warn!("another controller may take over"),
+                result = run_as_leader(&options.cluster, &writer, &elector, &metrics_sender) => return result,
+                () = elector.wait_for_leadership_loss() => tracing::warn!("another controller may take over"),
             }
-            page.send_replace(ControllerPage::default());
+            metrics_sender.send_replace(ControllerMetrics::default());
         }
     };
-    let ended = tokio::select! {
-        ended = work => ended,
+    let result = tokio::select! {
+        result = work => result,
         _ = terminate.recv() => Ok(()),
         _ = interrupt.recv() => Ok(()),
     };
-    candidate.resign().await;
-    ended
+    elector.release_lease().await;
+    result
 }
 
-/// Works for as long as this is the one that may.
-async fn lead(
-    cluster: &Cluster,
-    writer: &Writer,
-    candidate: &Candidate,
-    page: &watch::Sender<ControllerPage>,
+/// Watches the cluster and reconciles after each change. The caller cancels this future when
+/// leadership is lost.
+async fn run_as_leader(
+    cluster: &KubeSource,
+    writer: &ApiWriter,
+    elector: &LeaderElector,
+    metrics_sender: &watch::Sender<ControllerMetrics>,
 ) -> anyhow::Result<()> {
-    let (sender, mut scenes) = mpsc::channel(1);
-    let followed = cluster.clone().scenes(sender);
-    let mut office = Office::default();
-    let mut lan = Lan::new(writer.client());
-    let worked = async {
+    let (sender, mut snapshots) = mpsc::channel(1);
+    let watching = cluster.clone().watch_snapshots(sender);
+    let mut leader = LeaderState::default();
+    let mut poller = AgentReportPoller::new(writer.client());
+    let reconciling = async {
         let mut backoff = DefaultBackoff::default();
-        let mut scene = scenes.recv().await;
-        while let Some(now) = &scene {
-            // One that was held up may hold the lease no more.
-            candidate.elected().await;
-            lan.look().await;
-            let failed = office.work(&now.what, &lan.findings, writer).await;
-            page.send_replace(office.page.clone());
+        let mut snapshot = snapshots.recv().await;
+        while let Some(current) = &snapshot {
+            // The Lease may have expired while this process was stalled.
+            elector.wait_for_leadership().await;
+            poller.poll_if_due().await;
+            let failed = leader
+                .reconcile(&current.value, &poller.reports, writer)
+                .await;
+            metrics_sender.send_replace(leader.metrics.clone());
             let pause = match failed {
-                true => backoff.next().unwrap_or(LONGEST),
+                true => backoff.next().unwrap_or(MAX_BACKOFF),
                 false => {
                     backoff.reset();
-                    LOOK
+                    POLL_INTERVAL
                 }
             };
             tokio::select! {
-                next = scenes.recv() => scene = next,
+                next = snapshots.recv() => snapshot = next,
                 () = sleep(pause) => {}
             }
         }
     };
     tokio::select! {
-        () = followed => {}
-        () = worked => {}
+        () = watching => {}
+        () = reconciling => {}
     }
     anyhow::bail!("the watches of the cluster ended unexpectedly")
 }
 
-/// What one who gives addresses out knows.
+/// The state that the leading controller keeps between reconciles.
 #[derive(Default)]
-struct Office {
+struct LeaderState {
     ledger: Ledger,
-    coexistence: Coexistence,
-    pool_writes: PoolWrites,
-    refused: BTreeMap<BalancerName, Refusal>,
-    /// What agents had found out.
-    findings: Findings,
-    /// What there was to know of the source.
-    notes: Vec<Note>,
-    /// Events that could not be written yet.
-    untold: Vec<Event>,
-    /// What was said of the source last.
-    told: Vec<String>,
-    failures: Vec<String>,
-    /// What was worked out last; none where not all of it is written down.
-    settled: Option<Settled>,
-    page: ControllerPage,
+    coexistence: ForeignWriteTracker,
+    pool_writes: PoolWriteLimiter,
+    allocation_errors: BTreeMap<LoadBalancerName, AllocationError>,
+    /// The agents' reports that the last reconcile used.
+    agent_reports: AgentReports,
+    /// The validation diagnostics at the last reconcile, so that each causes only one Event.
+    diagnostics: Vec<Warning>,
+    /// The Events that could not be published and must be retried.
+    pending_events: Vec<PlannedEvent>,
+    /// The validation messages that have already been logged.
+    logged_diagnostics: Vec<String>,
+    write_failures: Vec<String>,
+    /// The cached result of the last reconcile. `None` if some of its writes failed or were
+    /// postponed.
+    cached_assignment: Option<CachedAssignment>,
+    metrics: ControllerMetrics,
 }
 
-impl Office {
-    /// Gives, takes back and writes down; says whether something is to be tried again.
-    async fn work(&mut self, scene: &Scene, findings: &Findings, writer: &Writer) -> bool {
-        let alike = self.findings == *findings;
-        if alike && self.settled.as_mut().is_some_and(|it| it.holds(scene)) {
+impl LeaderState {
+    /// Allocates and releases addresses, and writes the resulting status and Events. Returns
+    /// whether a write failed and must be retried.
+    async fn reconcile(
+        &mut self,
+        snapshot: &ClusterSnapshot,
+        agent_reports: &AgentReports,
+        writer: &ApiWriter,
+    ) -> bool {
+        let reports_unchanged = self.agent_reports == *agent_reports;
+        if reports_unchanged
+            && self
+                .cached_assignment
+                .as_mut()
+                .is_some_and(|cached| cached.try_reuse_for(snapshot))
+        {
             return false;
         }
-        self.settled = None;
-        self.findings.clone_from(findings);
-        self.tell(&scene.outcome);
-        self.page.leads = true;
-        // Nothing that was valid is in force before the first time.
-        self.page.config = match &scene.outcome {
-            Ok(loaded) => Some(!loaded.is_stale()),
-            Err(_) => self.page.config.map(|_| false),
+        self.cached_assignment = None;
+        self.agent_reports.clone_from(agent_reports);
+        self.log_diagnostics(&snapshot.load_result);
+        self.metrics.is_leader = true;
+        // The configuration metric stays unset until a configuration has loaded successfully.
+        self.metrics.config_is_current = match &snapshot.load_result {
+            Ok(loaded) => Some(!loaded.has_rejected_config()),
+            Err(_) => self.metrics.config_is_current.map(|_| false),
         };
-        let Ok(loaded) = &scene.outcome else {
+        let Ok(loaded) = &snapshot.load_result else {
             return false;
         };
         let mut desired = loaded.desired.clone();
-        let services = || scene.services.iter().map(|it| &it.object);
-        desired.foreign = plan::foreign(services(), |it| desired.balancers.contains_key(it));
-        // A node that is gone for good says nothing any more.
-        let there = findings
-            .unusable
+        let services = || snapshot.services.iter().map(|service| &service.object);
+        desired.foreign_addresses = plan::foreign_addresses(services(), |name| {
+            desired.address_requests.contains_key(name)
+        });
+        // Ignore the reports of nodes that have been removed from the cluster.
+        let current_reports = agent_reports
+            .unusable_by_node
             .iter()
             .filter(|(node, _)| desired.nodes.contains_key(*node));
-        desired.unusable = there.flat_map(|(_, it)| it.clone()).collect();
-        desired.learned.clone_from(&findings.learned);
-        self.coexistence.observe(services(), &mut self.ledger);
-        let assignment = ipam::assign(&desired, &self.ledger, Authority::This);
+        desired.unusable_addresses = current_reports
+            .flat_map(|(_, addresses)| addresses.clone())
+            .collect();
+        desired
+            .dynamic_addresses
+            .clone_from(&agent_reports.dynamic_addresses);
+        self.coexistence
+            .observe_services(services(), &mut self.ledger);
+        let assignment = ipam::assign(&desired, &self.ledger, Allocator::Standalone);
         for change in &assignment.changes {
             tracing::info!("{change}");
         }
         self.ledger = assignment.ledger.clone();
-        let refused = plan::refused(&assignment);
-        self.page.pools = ipam::usage(&assignment);
-        self.page.without_address = refused.len();
-        let mut events = plan::refusals(services(), &refused, &self.refused);
+        let errors = plan::allocation_errors(&assignment);
+        self.metrics.pools = ipam::pool_usage(&assignment);
+        self.metrics.services_without_address = errors.len();
+        let mut events =
+            plan::allocation_failure_events(services(), &errors, &self.allocation_errors);
         for event in &events {
             tracing::warn!("{}", event.note);
         }
-        events.extend(plan::invalid(scene, &loaded.notes, &self.notes));
-        (self.refused, self.notes) = (refused, loaded.notes.clone());
-        // But for those that something newer is to be told of.
-        for event in std::mem::take(&mut self.untold) {
-            let same = |it: &Event| it.of == event.of && it.reason == event.reason;
-            if !events.iter().any(same) {
+        events.extend(plan::invalid_object_events(
+            snapshot,
+            &loaded.warnings,
+            &self.diagnostics,
+        ));
+        (self.allocation_errors, self.diagnostics) = (errors, loaded.warnings.clone());
+        // Retry pending Events, unless a newer Event has the same object and reason.
+        for event in std::mem::take(&mut self.pending_events) {
+            let supersedes = |newer: &PlannedEvent| {
+                newer.regarding == event.regarding && newer.reason == event.reason
+            };
+            if !events.iter().any(supersedes) {
                 events.push(event);
             }
         }
-        let pool_objects = || scene.pools.iter().map(|pool| &pool.object);
-        let mut pools = plan::pools(pool_objects(), &assignment);
+        let pool_objects = || snapshot.pools.iter().map(|pool| &pool.object);
+        let mut pools = plan::pool_writes(pool_objects(), &assignment);
         self.pool_writes
-            .postpone_repeated(pool_objects(), &mut pools, Instant::now());
-        let mut writes = plan::services(services(), &assignment);
+            .postpone_repeated_writes(pool_objects(), &mut pools, Instant::now());
+        let mut writes = plan::service_writes(services(), &assignment);
         let postponed = self
             .coexistence
-            .postpone_contested(&mut writes, Instant::now());
-        let (written, mut failures) = writer.services(writes).await;
+            .postpone_contested_writes(&mut writes, Instant::now());
+        let (written, mut failures) = writer.patch_services(writes).await;
         self.coexistence.record_writes(&written, Instant::now());
-        let pool_failures = writer.pools(pools).await;
+        let pool_failures = writer.patch_pools(pools).await;
         if !pool_failures.is_empty() {
             // The retry must not count as a repetition.
-            self.pool_writes = PoolWrites::default();
+            self.pool_writes = PoolWriteLimiter::default();
         }
         failures.extend(pool_failures);
-        failures.extend(gateways::write(writer.client(), &scene.gateways, &assignment).await);
-        for (event, failure) in writer.tell(events).await {
-            self.untold.push(event);
+        failures.extend(
+            gateways::write_statuses(writer.client(), &snapshot.gateway_plan, &assignment).await,
+        );
+        for (event, failure) in writer.publish_events(events).await {
+            self.pending_events.push(event);
             failures.push(failure);
         }
-        for failure in failures.iter().filter(|it| !self.failures.contains(it)) {
+        for failure in failures
+            .iter()
+            .filter(|failure| !self.write_failures.contains(failure))
+        {
             tracing::warn!("{failure}; trying again");
         }
-        self.failures = failures;
-        if self.failures.is_empty() && !postponed {
-            let scene = scene.clone();
-            self.settled = Some(Settled::new(scene, assignment));
+        self.write_failures = failures;
+        if self.write_failures.is_empty() && !postponed {
+            let snapshot = snapshot.clone();
+            self.cached_assignment = Some(CachedAssignment::new(snapshot, assignment));
         }
-        !self.failures.is_empty()
+        !self.write_failures.is_empty()
     }
 
-    /// Says what there is to know of the source, once.
-    fn tell(&mut self, outcome: &Outcome) {
-        let before = std::mem::take(&mut self.told);
-        let mut tell = |what: String, tell: fn(&str)| {
-            if !before.contains(&what) {
-                tell(&what);
+    /// Logs the errors and warnings from validating the cluster's objects, except those already
+    /// logged by the last reconcile.
+    fn log_diagnostics(&mut self, outcome: &LoadResult) {
+        let already_logged = std::mem::take(&mut self.logged_diagnostics);
+        let mut log_once = |message: String, log: fn(&str)| {
+            if !already_logged.contains(&message) {
+                log(&message);
             }
-            self.told.push(what);
+            self.logged_diagnostics.push(message);
         };
         match outcome {
             Ok(loaded) => {
-                for note in &loaded.notes {
-                    tell(
-                        note.to_string(),
-                        match note.refused {
-                            true => |it| tracing::warn!("{it}"),
-                            false => |it| tracing::info!("{it}"),
+                for diagnostic in &loaded.warnings {
+                    log_once(
+                        diagnostic.to_string(),
+                        match diagnostic.object_rejected {
+                            true => |message| tracing::warn!("{message}"),
+                            false => |message| tracing::info!("{message}"),
                         },
                     );
                 }
             }
-            Err(rejected) => tell(rejected.to_string(), |it| tracing::error!("{it}")),
+            Err(rejected) => log_once(rejected.to_string(), |message| tracing::error!("{message}")),
         }
     }
 }

@@ -1,7 +1,7 @@
-//! What is to be written into a cluster's objects, so that they say who has which address.
+//! Computes the status patches and Events that record an address assignment in the cluster's
+//! objects.
 //!
-//! Pure: from what the objects say, and who was given what. An object that says so already is not
-//! written.
+//! This module does no I/O. It produces no patch for an object whose status is already correct.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,38 +15,39 @@ use k8s_openapi::{
 };
 use kube::Resource;
 use lb_common::Family;
-use lb_model::BalancerName;
+use lb_model::LoadBalancerName;
 use lb_source::{
-    Note,
-    cluster::Scene,
+    Warning,
+    cluster::ClusterSnapshot,
     kubernetes::{self, Sourced},
     metallb::{
-        FROM_POOL,
+        ALLOCATED_FROM_POOL,
         types::{IpAddressPool, IpAddressPoolStatus},
     },
 };
 use serde_json::{Value, json};
 
-use crate::ipam::{self, Assignment, PoolUse, Refusal};
+use crate::ipam::{self, AllocationError, Assignment, PoolUsage};
 
-/// How kube-proxy, and whoever does its work, treats an address: as one of the node's own, which
-/// pods reach without leaving it.
-const MODE: &str = "VIP";
+/// The `ipMode` of each ingress entry. With `VIP`, kube-proxy or its replacement handles pods'
+/// traffic to the address on the node itself.
+const IP_MODE: &str = "VIP";
 
-/// A change of an object's status, by a merge patch that holds only for the version that was read.
+/// A merge patch for an object's status. For a Service, it applies only to the resource version
+/// that was read.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Write {
+pub(super) struct StatusWrite {
     pub(super) namespace: String,
     pub(super) name: String,
     pub(super) patch: Value,
-    /// To be told of the object once it is written.
-    pub(super) event: Option<Event>,
+    /// The Event to publish once the patch has been accepted.
+    pub(super) event: Option<PlannedEvent>,
 }
 
-impl Write {
-    /// Returns the name of the Service that is written.
-    pub(super) fn balancer(&self) -> BalancerName {
-        BalancerName(format!("{}/{}", self.namespace, self.name))
+impl StatusWrite {
+    /// Returns the `namespace/name` of the patched object.
+    pub(super) fn namespaced_name(&self) -> LoadBalancerName {
+        LoadBalancerName(format!("{}/{}", self.namespace, self.name))
     }
 
     /// Returns the addresses that the write puts into a Service's status.
@@ -59,86 +60,104 @@ impl Write {
     }
 }
 
-/// Something to tell of an object; of a Service's address as MetalLB tells it.
+/// A Kubernetes Event to publish. Events about a Service's address use the same reasons as
+/// MetalLB's.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Event {
-    pub(super) of: ObjectReference,
+pub(super) struct PlannedEvent {
+    pub(super) regarding: ObjectReference,
     pub(super) reason: &'static str,
-    pub(super) warning: bool,
+    pub(super) is_warning: bool,
     pub(super) note: String,
 }
 
-/// The addresses of Services of type LoadBalancer that are none of `ours`, as they say.
-pub(super) fn foreign<'a>(
+/// Returns the addresses in the status of LoadBalancer Services that Naru does not manage, each
+/// with its Service.
+pub(super) fn foreign_addresses<'a>(
     services: impl Iterator<Item = &'a Service>,
-    ours: impl Fn(&BalancerName) -> bool,
-) -> BTreeMap<IpAddr, BalancerName> {
-    let others = services.filter_map(|service| {
-        let name = name_of(&service.metadata);
-        let typed = service.spec.as_ref()?.type_.as_deref() == Some("LoadBalancer");
-        (typed && !ours(&name)).then_some((name, service))
+    is_managed: impl Fn(&LoadBalancerName) -> bool,
+) -> BTreeMap<IpAddr, LoadBalancerName> {
+    let unmanaged = services.filter_map(|service| {
+        let name = namespaced_name(&service.metadata);
+        let is_load_balancer = service.spec.as_ref()?.type_.as_deref() == Some("LoadBalancer");
+        (is_load_balancer && !is_managed(&name)).then_some((name, service))
     });
-    let addresses = others.flat_map(|(name, service)| {
-        let ips = kubernetes::ingress(service)
+    let addresses = unmanaged.flat_map(|(name, service)| {
+        let ips = kubernetes::load_balancer_ingress(service)
             .iter()
-            .filter_map(|it| it.ip.as_deref()?.parse().ok());
+            .filter_map(|entry| entry.ip.as_deref()?.parse().ok());
         ips.map(move |ip| (ip, name.clone())).collect::<Vec<_>>()
     });
     addresses.collect()
 }
 
-/// What the Services are to say.
-pub(super) fn services<'a>(
+/// Returns the patches that bring the Services' status and pool annotation in line with the
+/// assignment.
+pub(super) fn service_writes<'a>(
     services: impl Iterator<Item = &'a Service>,
     assignment: &Assignment,
-) -> Vec<Write> {
+) -> Vec<StatusWrite> {
     let writes = services.filter_map(|service| {
-        let name = name_of(&service.metadata);
-        if assignment.desired.balancers.contains_key(&name) {
-            let given = assignment.addresses.get(&name);
-            let pool = assignment.ledger.get(&name).map(|it| it.pool.as_str());
-            return write(service, given.zip(pool));
+        let name = namespaced_name(&service.metadata);
+        if assignment.desired.address_requests.contains_key(&name) {
+            let allocated = assignment.addresses.get(&name);
+            let pool = assignment
+                .ledger
+                .get(&name)
+                .map(|entry| entry.pool.as_str());
+            return service_write(service, allocated.zip(pool));
         }
-        // One of another class may have its address of somebody else.
-        let of = service.spec.as_ref().and_then(|it| it.type_.as_deref());
-        let gone = of != Some("LoadBalancer") && annotation(service).is_some();
-        gone.then(|| write(service, None)).flatten()
+        // Clear only Services that are no longer LoadBalancers. A LoadBalancer of another class
+        // belongs to another controller.
+        let service_type = service.spec.as_ref().and_then(|spec| spec.type_.as_deref());
+        let type_changed =
+            service_type != Some("LoadBalancer") && annotated_pool(service).is_some();
+        type_changed.then(|| service_write(service, None)).flatten()
     });
     writes.collect()
 }
 
-/// What a Service is to say of the addresses that it was given; none where it says so.
-fn write(service: &Service, given: Option<(&BTreeSet<IpAddr>, &str)>) -> Option<Write> {
-    let ingress = given.map_or_else(Vec::new, |(addresses, _)| ingress(service, addresses));
-    let pool = given.map(|(_, pool)| pool);
-    let before = kubernetes::ingress(service);
-    // What we did not give, somebody else may have given.
-    let theirs = given.is_none() && annotation(service).is_none();
-    // The order stays as it is: MetalLB's controller would restore its own, and elections go by it.
-    let same = before.len() == ingress.len() && ingress.iter().all(|entry| before.contains(entry));
-    if theirs || same && annotation(service) == pool {
+/// Returns the patch that stores a Service's allocated addresses and pool, or clears them. Returns
+/// `None` if no change is needed.
+fn service_write(
+    service: &Service,
+    allocated: Option<(&BTreeSet<IpAddr>, &str)>,
+) -> Option<StatusWrite> {
+    let ingress =
+        allocated.map_or_else(Vec::new, |(addresses, _)| build_ingress(service, addresses));
+    let pool = allocated.map(|(_, pool)| pool);
+    let current = kubernetes::load_balancer_ingress(service);
+    // Without the pool annotation, any address in the status was written by another controller.
+    let is_foreign = allocated.is_none() && annotated_pool(service).is_none();
+    // Keep the existing order: MetalLB's controller would restore its own order, and elections
+    // depend on it.
+    let unchanged =
+        current.len() == ingress.len() && ingress.iter().all(|entry| current.contains(entry));
+    if is_foreign || unchanged && annotated_pool(service) == pool {
         return None;
     }
-    let ips = |at: &[LoadBalancerIngress]| -> BTreeSet<String> {
-        at.iter().filter_map(|it| it.ip.clone()).collect()
+    let ips = |entries: &[LoadBalancerIngress]| -> BTreeSet<String> {
+        entries
+            .iter()
+            .filter_map(|entry| entry.ip.clone())
+            .collect()
     };
-    let (had, gets) = (ips(before), ips(&ingress));
-    let event = (had != gets && !gets.is_empty()).then(|| Event {
-        of: service.object_ref(&()),
+    let (old_ips, new_ips) = (ips(current), ips(&ingress));
+    let event = (old_ips != new_ips && !new_ips.is_empty()).then(|| PlannedEvent {
+        regarding: service.object_ref(&()),
         reason: "IPAllocated",
-        warning: false,
-        note: format!("Assigned IP {gets:?}"),
+        is_warning: false,
+        note: format!("Assigned IP {new_ips:?}"),
     });
-    let ingress = if same { before.to_vec() } else { ingress };
-    let ingress = Some(ingress).filter(|it| !it.is_empty());
+    let ingress = if unchanged { current.to_vec() } else { ingress };
+    let ingress = Some(ingress).filter(|entries| !entries.is_empty());
     let metadata = &service.metadata;
-    Some(Write {
+    Some(StatusWrite {
         namespace: metadata.namespace.clone().unwrap_or_default(),
         name: metadata.name.clone().unwrap_or_default(),
         patch: json!({
             "metadata": {
                 "resourceVersion": metadata.resource_version,
-                "annotations": { FROM_POOL: pool },
+                "annotations": { ALLOCATED_FROM_POOL: pool },
             },
             "status": { "loadBalancer": { "ingress": ingress } },
         }),
@@ -146,111 +165,133 @@ fn write(service: &Service, given: Option<(&BTreeSet<IpAddr>, &str)>) -> Option<
     })
 }
 
-/// The addresses, those of the Service's first family first.
-fn ingress(service: &Service, addresses: &BTreeSet<IpAddr>) -> Vec<LoadBalancerIngress> {
+/// Builds the `status.loadBalancer.ingress` entries, with the address of the Service's primary IP
+/// family first.
+fn build_ingress(service: &Service, addresses: &BTreeSet<IpAddr>) -> Vec<LoadBalancerIngress> {
     let spec = service.spec.as_ref();
-    let first = spec.and_then(|it| it.ip_families.as_ref()?.first());
+    let primary_family = spec.and_then(|spec| spec.ip_families.as_ref()?.first());
     let mut addresses: Vec<IpAddr> = addresses.iter().copied().collect();
-    addresses.sort_by_key(|ip| first.is_some_and(|it| it != Family::of(*ip).name()));
+    addresses
+        .sort_by_key(|ip| primary_family.is_some_and(|family| family != Family::of(*ip).name()));
     let ingress = addresses.into_iter().map(|ip| LoadBalancerIngress {
         ip: Some(ip.to_string()),
-        ip_mode: Some(MODE.to_owned()),
+        ip_mode: Some(IP_MODE.to_owned()),
         ..LoadBalancerIngress::default()
     });
     ingress.collect()
 }
 
-/// What is to be told of Services that are refused an address now, or for another reason than
-/// before.
-pub(super) fn refusals<'a>(
+/// Returns an `AllocationFailed` Event for each Service whose allocation error is new or has
+/// changed. Waiting for a DHCP lease causes no Event.
+pub(super) fn allocation_failure_events<'a>(
     services: impl Iterator<Item = &'a Service>,
-    refused: &BTreeMap<BalancerName, Refusal>,
-    before: &BTreeMap<BalancerName, Refusal>,
-) -> Vec<Event> {
+    errors: &BTreeMap<LoadBalancerName, AllocationError>,
+    previous_errors: &BTreeMap<LoadBalancerName, AllocationError>,
+) -> Vec<PlannedEvent> {
     let events = services.filter_map(|service| {
-        let name = name_of(&service.metadata);
-        let why = refused.get(&name).filter(|it| **it != Refusal::Leasing)?;
-        (before.get(&name) != Some(why)).then(|| Event {
-            of: service.object_ref(&()),
+        let name = namespaced_name(&service.metadata);
+        let error = errors
+            .get(&name)
+            .filter(|error| **error != AllocationError::WaitingForDhcpLease)?;
+        (previous_errors.get(&name) != Some(error)).then(|| PlannedEvent {
+            regarding: service.object_ref(&()),
             reason: "AllocationFailed",
-            warning: true,
-            note: format!("Failed to allocate IP for {name}: {why}"),
+            is_warning: true,
+            note: format!("Failed to allocate IP for {name}: {error}"),
         })
     });
     events.collect()
 }
 
-/// What is to be told of Services, pools and advertisements that do not count as they are, unless
-/// the notes of `before` say so, too.
-pub(super) fn invalid(scene: &Scene, notes: &[Note], before: &[Note]) -> Vec<Event> {
-    let new: Vec<&Note> = notes
+/// Returns an `Invalid` Event for each validation error that is not in `previous`, on the Service,
+/// pool, advertisement or ConfigMap that it concerns.
+pub(super) fn invalid_object_events(
+    snapshot: &ClusterSnapshot,
+    diagnostics: &[Warning],
+    previous: &[Warning],
+) -> Vec<PlannedEvent> {
+    let new: Vec<&Warning> = diagnostics
         .iter()
-        .filter(|it| it.refused && !before.contains(it))
+        .filter(|diagnostic| diagnostic.object_rejected && !previous.contains(diagnostic))
         .collect();
     if new.is_empty() {
         return Vec::new();
     }
-    fn named<K>(objects: &[Arc<Sourced<K>>]) -> impl Iterator<Item = (String, ObjectReference)>
+    fn references_by_label<K>(
+        objects: &[Arc<Sourced<K>>],
+    ) -> impl Iterator<Item = (String, ObjectReference)>
     where
         K: Resource<DynamicType = ()>,
     {
-        objects.iter().map(|it| {
-            let name = name_of(it.object.meta());
+        objects.iter().map(|sourced| {
+            let name = namespaced_name(sourced.object.meta());
             let label = format!("{} {name}", K::kind(&()));
-            (label, it.object.object_ref(&()))
+            (label, sourced.object.object_ref(&()))
         })
     }
-    let config = scene.config.iter().map(|it| {
-        let part = |it: &Option<String>| it.clone().unwrap_or_default();
-        let label = format!("ConfigMap {}/{}", part(&it.namespace), part(&it.name));
-        (label, it.clone())
+    let config = snapshot.legacy_config_map.iter().map(|reference| {
+        let or_empty = |field: &Option<String>| field.clone().unwrap_or_default();
+        let label = format!(
+            "ConfigMap {}/{}",
+            or_empty(&reference.namespace),
+            or_empty(&reference.name)
+        );
+        (label, reference.clone())
     });
-    let objects: BTreeMap<String, ObjectReference> = named(&scene.services)
-        .chain(named(&scene.pools))
-        .chain(named(&scene.advertisements))
+    let objects: BTreeMap<String, ObjectReference> = references_by_label(&snapshot.services)
+        .chain(references_by_label(&snapshot.pools))
+        .chain(references_by_label(&snapshot.l2_advertisements))
         .chain(config)
         .collect();
-    let events = new.into_iter().filter_map(|note| {
-        Some(Event {
-            of: objects.get(&note.object)?.clone(),
+    let events = new.into_iter().filter_map(|diagnostic| {
+        Some(PlannedEvent {
+            regarding: objects.get(&diagnostic.object)?.clone(),
             reason: "Invalid",
-            warning: true,
-            note: note.what.clone(),
+            is_warning: true,
+            note: diagnostic.message.clone(),
         })
     });
     events.collect()
 }
 
-/// Who has no address, and why: also where there is no pool at all.
-pub(super) fn refused(assignment: &Assignment) -> BTreeMap<BalancerName, Refusal> {
-    let all = assignment.desired.balancers.keys();
-    let without = all.filter(|it| !assignment.addresses.contains_key(*it));
-    let refused = without.map(|name| {
-        let why = assignment.refused.get(name).cloned();
-        (name.clone(), why.unwrap_or(Refusal::NoPools))
+/// Returns the allocation error of each Service that has no address, including when no pool exists.
+pub(super) fn allocation_errors(
+    assignment: &Assignment,
+) -> BTreeMap<LoadBalancerName, AllocationError> {
+    let names = assignment.desired.address_requests.keys();
+    let unallocated = names.filter(|name| !assignment.addresses.contains_key(*name));
+    let errors = unallocated.map(|name| {
+        let error = assignment.errors.get(name).cloned();
+        (
+            name.clone(),
+            error.unwrap_or(AllocationError::NoPoolsDefined),
+        )
     });
-    refused.collect()
+    errors.collect()
 }
 
-/// What the pools are to say of how full they are.
-pub(super) fn pools<'a>(
+/// Returns the patches that update the address counters in each pool's status.
+pub(super) fn pool_writes<'a>(
     pools: impl Iterator<Item = &'a IpAddressPool>,
     assignment: &Assignment,
-) -> Vec<Write> {
-    let usage = ipam::usage(assignment);
-    let usage: BTreeMap<&str, &PoolUse> = usage.iter().map(|it| (it.name.as_str(), it)).collect();
+) -> Vec<StatusWrite> {
+    let usage = ipam::pool_usage(assignment);
+    let usage: BTreeMap<&str, &PoolUsage> = usage
+        .iter()
+        .map(|pool| (pool.name.as_str(), pool))
+        .collect();
     let writes = pools.filter_map(|pool| {
         let metadata = &pool.metadata;
-        let PoolUse { in_use, free, .. } = usage.get(metadata.name.as_deref()?)?;
-        // As far as a number of the API goes.
-        let number = |it: u64| i64::try_from(it).unwrap_or(i64::MAX);
+        let PoolUsage { in_use, free, .. } = usage.get(metadata.name.as_deref()?)?;
+        // The API's counters are signed 64-bit integers, so saturate.
+        let to_i64 = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
         let status = json!(IpAddressPoolStatus {
-            assigned_v4: number(in_use.v4),
-            assigned_v6: number(in_use.v6),
-            available_v4: number(free.v4),
-            available_v6: number(free.v6),
+            assigned_v4: to_i64(in_use.v4),
+            assigned_v6: to_i64(in_use.v6),
+            available_v4: to_i64(free.v4),
+            available_v6: to_i64(free.v6),
         });
-        (pool.status.as_ref() != Some(&status)).then(|| Write {
+        (pool.status.as_ref() != Some(&status)).then(|| StatusWrite {
             namespace: metadata.namespace.clone().unwrap_or_default(),
             name: metadata.name.clone().unwrap_or_default(),
             patch: json!({ "status": status }),
@@ -260,19 +301,19 @@ pub(super) fn pools<'a>(
     writes.collect()
 }
 
-pub(super) fn name_of(metadata: &ObjectMeta) -> BalancerName {
-    let part = |it: &Option<String>| it.clone().unwrap_or_default();
-    BalancerName(format!(
+pub(super) fn namespaced_name(metadata: &ObjectMeta) -> LoadBalancerName {
+    let or_empty = |field: &Option<String>| field.clone().unwrap_or_default();
+    LoadBalancerName(format!(
         "{}/{}",
-        part(&metadata.namespace),
-        part(&metadata.name)
+        or_empty(&metadata.namespace),
+        or_empty(&metadata.name)
     ))
 }
 
-/// The pool that a Service says that its address is of.
-fn annotation(service: &Service) -> Option<&str> {
+/// Returns the pool named in a Service's `ip-allocated-from-pool` annotation.
+fn annotated_pool(service: &Service) -> Option<&str> {
     let annotations = service.metadata.annotations.as_ref()?;
-    annotations.get(FROM_POOL).map(String::as_str)
+    annotations.get(ALLOCATED_FROM_POOL).map(String::as_str)
 }
 
 #[cfg(test)]

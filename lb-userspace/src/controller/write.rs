@@ -1,4 +1,4 @@
-//! Writing into a cluster's objects.
+//! Sends the controller's status patches and Events to the API server.
 
 use futures_util::{StreamExt, stream};
 use k8s_openapi::{NamespaceResourceScope, api::core::v1::Service};
@@ -7,29 +7,29 @@ use kube::{
     api::{Patch, PatchParams},
     runtime::events::{self, EventType, Recorder, Reporter},
 };
-use lb_source::{cluster::causes, metallb::types::IpAddressPool};
+use lb_source::{cluster::format_kube_error, metallb::types::IpAddressPool};
 use serde::de::DeserializeOwned;
 
-use super::plan::{Event, Write};
-use crate::k8s::errors::{is_conflict, is_gone, is_refused};
+use super::plan::{PlannedEvent, StatusWrite};
+use crate::k8s::errors::{is_conflict, is_forbidden_or_not_found, is_not_found};
 
-/// Bytes of what an event may say; the API server refuses a longer one.
-const MOST_SAID: usize = 1024;
-/// Who writes, as events name it.
-const REPORTER: &str = "naru-controller";
-/// So many writes are under way at a time.
-pub(super) const AT_ONCE: usize = 8;
+/// The maximum length of an Event's message in bytes. The API server rejects longer messages.
+const MAX_NOTE_BYTES: usize = 1024;
+/// The `reportingController` of the controller's Events.
+const REPORTING_CONTROLLER: &str = "naru-controller";
+/// The maximum number of concurrent write requests to the API server.
+pub(super) const MAX_CONCURRENT_WRITES: usize = 8;
 
-/// Writes what is planned.
-pub(super) struct Writer {
+/// Applies planned status patches and publishes Events through the Kubernetes API.
+pub(super) struct ApiWriter {
     client: Client,
     reporter: Reporter,
 }
 
-impl Writer {
+impl ApiWriter {
     pub(super) fn new(client: Client, identity: String) -> Self {
         let reporter = Reporter {
-            controller: REPORTER.to_owned(),
+            controller: REPORTING_CONTROLLER.to_owned(),
             instance: Some(identity),
         };
         Self { client, reporter }
@@ -39,38 +39,48 @@ impl Writer {
         self.client.clone()
     }
 
-    /// Writes into Services, and tells of it; gives the writes that were accepted, and what is to be
-    /// tried again.
-    pub(super) async fn services(&self, writes: Vec<Write>) -> (Vec<Write>, Vec<String>) {
-        self.write::<Service>(writes).await
+    /// Patches the Services and publishes the associated Events. Returns the accepted writes, and
+    /// an error message for each write that must be retried.
+    pub(super) async fn patch_services(
+        &self,
+        writes: Vec<StatusWrite>,
+    ) -> (Vec<StatusWrite>, Vec<String>) {
+        self.patch_all::<Service>(writes).await
     }
 
-    /// Writes the status of pools. Returns the failures.
-    pub(super) async fn pools(&self, writes: Vec<Write>) -> Vec<String> {
-        self.write::<IpAddressPool>(writes).await.1
+    /// Patches the status of IPAddressPools. Returns an error message for each failed write.
+    pub(super) async fn patch_pools(&self, writes: Vec<StatusWrite>) -> Vec<String> {
+        self.patch_all::<IpAddressPool>(writes).await.1
     }
 
-    /// Tells of objects; gives what could not be told, and why.
-    pub(super) async fn tell(&self, events: Vec<Event>) -> Vec<(Event, String)> {
-        let told = stream::iter(events).map(|it| async {
-            let failure = self.publish(it.clone()).await.err()?;
-            Some((it, failure))
+    /// Publishes Events. Returns those that must be retried, each with its error message.
+    pub(super) async fn publish_events(
+        &self,
+        events: Vec<PlannedEvent>,
+    ) -> Vec<(PlannedEvent, String)> {
+        let failures = stream::iter(events).map(|event| async {
+            let failure = self.publish_event(event.clone()).await.err()?;
+            Some((event, failure))
         });
-        told.buffer_unordered(AT_ONCE)
-            .filter_map(|it| async { it })
+        failures
+            .buffer_unordered(MAX_CONCURRENT_WRITES)
+            .filter_map(|failure| async { failure })
             .collect()
             .await
     }
 
-    async fn write<K>(&self, writes: Vec<Write>) -> (Vec<Write>, Vec<String>)
+    async fn patch_all<K>(&self, writes: Vec<StatusWrite>) -> (Vec<StatusWrite>, Vec<String>)
     where
         K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
             + Clone
             + std::fmt::Debug
             + DeserializeOwned,
     {
-        let outcomes = stream::iter(writes).map(|write| self.one::<K>(write));
-        let outcomes: Vec<_> = outcomes.buffer_unordered(AT_ONCE).collect().await;
+        let outcomes = stream::iter(writes).map(|write| self.patch_status::<K>(write));
+        let outcomes: Vec<_> = outcomes
+            .buffer_unordered(MAX_CONCURRENT_WRITES)
+            .collect()
+            .await;
         let (mut written, mut failures) = (Vec::new(), Vec::new());
         for outcome in outcomes {
             match outcome {
@@ -81,15 +91,16 @@ impl Writer {
         (written, failures)
     }
 
-    /// Returns the write if it was accepted, and `None` if the object has changed or is gone.
-    async fn one<K>(&self, write: Write) -> Result<Option<Write>, String>
+    /// Patches one object's status. Returns the write if it was accepted, or `None` if the object
+    /// has changed or was deleted.
+    async fn patch_status<K>(&self, write: StatusWrite) -> Result<Option<StatusWrite>, String>
     where
         K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
             + Clone
             + std::fmt::Debug
             + DeserializeOwned,
     {
-        let Write {
+        let StatusWrite {
             namespace,
             name,
             patch,
@@ -99,37 +110,37 @@ impl Writer {
         let (params, patch) = (PatchParams::default(), Patch::Merge(patch));
         match api.patch_status(&name, &params, &patch).await {
             Ok(_) => {}
-            // Its watch tells what it is now, or that it is no more.
-            Err(error) if is_conflict(&error) || is_gone(&error) => return Ok(None),
+            // Not a failure: the watch will deliver the newer version or the deletion.
+            Err(error) if is_conflict(&error) || is_not_found(&error) => return Ok(None),
             Err(error) => {
-                let (kind, why) = (K::kind(&()), causes(&error));
+                let (kind, cause) = (K::kind(&()), format_kube_error(&error));
                 return Err(format!(
-                    "{kind} {namespace}/{name} cannot be written: {why}"
+                    "{kind} {namespace}/{name} cannot be written: {cause}"
                 ));
             }
         }
-        // What is not told now is not told: the object says it.
+        // This Event is not retried, because the status already shows the address.
         if let Some(event) = event
-            && let Err(error) = self.publish(event).await
+            && let Err(error) = self.publish_event(event).await
         {
             tracing::warn!("{error}");
         }
         Ok(Some(write))
     }
 
-    /// Tells of an object. Each time anew: what counts those that are alike takes no note of what
-    /// they say.
-    async fn publish(&self, event: Event) -> Result<(), String> {
-        let Event {
-            of,
+    /// Publishes an Event. Uses a new `Recorder` each time, because a recorder merges similar
+    /// events without comparing their messages.
+    async fn publish_event(&self, event: PlannedEvent) -> Result<(), String> {
+        let PlannedEvent {
+            regarding,
             reason,
-            warning,
+            is_warning,
             mut note,
         } = event;
-        note.truncate(note.floor_char_boundary(MOST_SAID));
+        note.truncate(note.floor_char_boundary(MAX_NOTE_BYTES));
         let recorder = Recorder::new(self.client.clone(), self.reporter.clone());
         let published = events::Event {
-            type_: match warning {
+            type_: match is_warning {
                 true => EventType::Warning,
                 false => EventType::Normal,
             },
@@ -138,19 +149,19 @@ impl Writer {
             action: "Reconcile".to_owned(),
             secondary: None,
         };
-        let Err(error) = recorder.publish(&published, &of).await else {
+        let Err(error) = recorder.publish(&published, &regarding).await else {
             return Ok(());
         };
-        let kind = of.kind.unwrap_or_default();
-        let name = of.name.unwrap_or_default();
-        let why = causes(&error);
-        let what = format!("event {reason} of {kind} {name} cannot be written: {why}");
-        // Such as a namespace that is going, or that may have no more events: not sooner than that
-        // of the others would it be told, again and again.
-        if is_refused(&error) {
-            tracing::warn!("{what}");
+        let kind = regarding.kind.unwrap_or_default();
+        let name = regarding.name.unwrap_or_default();
+        let cause = format_kube_error(&error);
+        let message = format!("event {reason} of {kind} {name} cannot be written: {cause}");
+        // Do not retry a rejected Event, for example in a namespace that is terminating or over its
+        // quota. The endless retries would delay other Events.
+        if is_forbidden_or_not_found(&error) {
+            tracing::warn!("{message}");
             return Ok(());
         }
-        Err(what)
+        Err(message)
     }
 }

@@ -1,9 +1,10 @@
-//! Who announces which address. Pure: every node computes the same from the same view.
+//! Elects the node that announces each VIP. The election is a pure function, so all nodes with the
+//! same membership view get the same result.
 //!
-//! The rules and the order are MetalLB's, so that a cluster of either kind elects the same
-//! node: candidates that some advertisement admits, by descending preference, then by the
-//! bytes of `sha256(node + "#" + address)`. The first one wins. So removing a loser changes
-//! nothing, and a new node takes an address only where it sorts first.
+//! The rules and the order are MetalLB's, so both elect the same node. The nodes that an
+//! L2Advertisement selects are sorted by descending preference, then by the bytes of
+//! `sha256(node + "#" + address)`, and the first node wins. Removing any other node therefore
+//! changes nothing, and a new node takes over a VIP only if it sorts first.
 
 mod vip_group;
 
@@ -16,193 +17,212 @@ use std::{
 use lb_model::{Node, TrafficPolicy};
 use sha2::{Digest, Sha256};
 
-pub use self::vip_group::{Advertised, Subject, subjects};
+pub use self::vip_group::{AnnounceScope, VipGroup, vip_groups};
 
-/// The label by which a node asks to be left out.
-pub const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+/// The Node label that excludes a node from announcing VIPs.
+pub const EXCLUDE_LB_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 
-/// What a live member says of itself, as far as elections go by it.
+/// The part of a live member's gossiped state that elections use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Standing {
-    /// It has not listened long enough to know who is there, has heard nobody at all, or does
-    /// not know yet what is wanted.
+pub struct MemberElectionState {
+    /// Whether the member is still starting: it has not listened to gossip long enough, has not
+    /// reached any peer, or has not loaded its configuration.
     pub starting: bool,
-    /// It is about to stop and hands its addresses over.
+    /// Whether the member is shutting down and handing its VIPs over.
     pub leaving: bool,
-    /// It came back a short while ago, and announces only what nobody else can.
+    /// Whether the member is in its hold-down period after rejoining. It then takes only VIPs that
+    /// no other node can announce.
     pub held_down: bool,
-    /// The addresses that it cannot serve at the moment.
-    pub withheld: BTreeSet<IpAddr>,
-    /// The addresses at which clients get no answer from it, by its own test.
-    pub doubted: BTreeSet<IpAddr>,
-    /// The addresses that it announces.
-    pub claims: BTreeSet<IpAddr>,
+    /// The VIPs that the member currently cannot serve.
+    pub unavailable_vips: BTreeSet<IpAddr>,
+    /// The VIPs that fail the member's self-test, which means that clients get no reply through it.
+    pub degraded_vips: BTreeSet<IpAddr>,
+    /// The VIPs that the member currently announces.
+    pub claimed_vips: BTreeSet<IpAddr>,
 }
 
-/// All that an election goes by.
+/// The members, nodes and options that an election depends on.
 #[derive(Clone, Copy, Debug)]
-pub struct Field<'a> {
-    /// Everybody that is live, by name.
-    pub members: &'a BTreeMap<String, Standing>,
-    /// What the source knows of the nodes, by name.
+pub struct ElectionContext<'a> {
+    /// The election state of every live member, by node name.
+    pub members: &'a BTreeMap<String, MemberElectionState>,
+    /// The Node objects from the configuration source, by name.
     pub nodes: &'a BTreeMap<String, Node>,
-    /// Whether an address stays where it is while that node can serve it.
+    /// Whether a VIP stays on its current owner as long as that node can serve it (`--no-preempt`).
     pub sticky: bool,
-    /// Whether nodes with the label [`EXCLUDED`] announce like all others.
-    pub ignore_excluded: bool,
+    /// Whether nodes with the label [`EXCLUDE_LB_LABEL`] are eligible like all other nodes.
+    pub ignore_exclude_label: bool,
 }
 
-/// Why nobody announces an address.
+/// The reason why no node announces a VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Nobody {
-    /// No endpoint of any service on it is ready or serving.
+pub enum NoOwnerReason {
+    /// No service on the VIP has a ready or serving endpoint.
     NoEndpoint,
-    /// No advertisement names its pool and matches its service.
+    /// No L2Advertisement selects both the VIP's pool and its service.
     NotAdvertised,
-    /// No node has it to itself: routers are told of it.
-    Routed,
-    /// Every member has an objection.
+    /// The VIP is advertised only by BGP, so it has no single owner.
+    #[serde(rename = "routed")]
+    BgpOnly,
+    /// Every live member is ineligible.
     NoCandidate,
     /// No service has the address.
     NoService,
-    /// The node that is elected does not announce it, or not yet.
-    NotYet,
+    /// The elected node does not announce the VIP, or not yet.
+    #[serde(rename = "not_yet")]
+    NotYetAnnounced,
 }
 
-/// Why a member does not announce an address.
+/// The reason why a node cannot be elected to announce a VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Objection {
-    /// Not among the live members.
+pub enum IneligibleReason {
+    /// The node is not a live gossip member.
     NotLive,
-    /// It came a moment ago.
+    /// The node's agent has just started and is still listening for other nodes.
     Starting,
-    /// About to stop.
+    /// The node's agent is shutting down.
     Leaving,
-    /// Its condition NetworkUnavailable.
+    /// The Node object has the condition `NetworkUnavailable`.
     NetworkUnavailable,
-    /// Its label [`EXCLUDED`].
-    Excluded,
-    /// No advertisement admits it.
+    /// The Node object has the label [`EXCLUDE_LB_LABEL`].
+    #[serde(rename = "excluded")]
+    ExcludedByLabel,
+    /// No L2Advertisement selects the node.
     NotSelected,
-    /// Policy Local, and none of the endpoints that serve is on it.
+    /// The traffic policy is `Local`, and the node has no serving endpoint.
     NoLocalEndpoint,
-    /// It says that it cannot serve the address.
-    Withheld,
-    /// Held down, and others are not.
+    /// The node reports that it cannot serve the VIP.
+    #[serde(rename = "withheld")]
+    VipUnavailable,
+    /// The node is in its hold-down period, and another node is eligible.
     HeldDown,
-    /// Clients get no answer from it, and others have no such doubts.
-    Doubted,
+    /// The node fails its self-test for the VIP, and another node is eligible.
+    #[serde(rename = "doubted")]
+    Degraded,
 }
 
-/// A member's place in an election.
+/// A member's ranking criteria and eligibility in the election for one VIP group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct Candidate {
     /// The node's name.
     pub node: String,
-    /// The sum of the weights that advertisements give it.
+    /// The sum of the preference weights that L2Advertisements give the node.
     pub preference: u32,
-    /// `sha256(node + "#" + address)`.
+    /// The tie-breaker between equal preferences: `sha256(node + "#" + address)`.
     pub digest: [u8; 32],
-    /// How many of the addresses that stay together it cannot serve.
-    pub withheld: usize,
-    /// Whether clients get no answer there.
-    pub doubted: bool,
-    /// Whether it announces the address already.
-    pub claims: bool,
-    /// Policy Local, and all endpoints that serve on it are about to end.
+    /// Number of VIPs in the group that the node cannot serve.
+    pub unavailable_vip_count: usize,
+    /// Whether the node fails its self-test for any VIP in the group.
+    pub degraded: bool,
+    /// Whether the node already announces a VIP of the group.
+    pub is_announcing: bool,
+    /// Whether the traffic policy is `Local` and the node has no ready endpoint, at most
+    /// terminating ones.
     pub draining: bool,
-    /// Why it cannot win; none for a candidate.
-    pub objection: Option<Objection>,
+    /// The reason why the node cannot be elected. `None` if the node is eligible.
+    pub ineligible_reason: Option<IneligibleReason>,
 }
 
-/// The outcome for one subject.
+/// The result of the election for one VIP group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Outcome {
-    /// Candidates first, in their order; behind them those with an objection.
-    pub order: Vec<Place>,
-    /// Who announces, or why nobody does.
-    pub winner: Result<String, Nobody>,
+pub struct ElectionOutcome {
+    /// The eligible members in election order, followed by the ineligible members.
+    pub candidates: Vec<Candidate>,
+    /// The name of the elected node, or the reason why no node was elected.
+    pub winner: Result<String, NoOwnerReason>,
 }
 
-/// Elects who announces the addresses of `subject`.
-pub fn elect(subject: &Subject<'_>, field: &Field<'_>) -> Outcome {
-    let mut order: Vec<Place> = field
+/// Elects the node that announces the VIPs of `group`.
+pub fn elect_owner(group: &VipGroup<'_>, context: &ElectionContext<'_>) -> ElectionOutcome {
+    let mut candidates: Vec<Candidate> = context
         .members
         .iter()
-        .map(|(name, standing)| place(subject, field, name, standing))
+        .map(|(name, member)| evaluate_candidate(group, context, name, member))
         .collect();
-    step_back(&mut order, field);
-    order.sort_by_key(|place| key(place, field.sticky));
-    let first = order.first().filter(|it| it.objection.is_none());
-    let winner = if !subject.is_usable() {
-        Err(Nobody::NoEndpoint)
-    } else if subject.advertised.is_nowhere() {
-        Err(Nobody::NotAdvertised)
+    exclude_fallback_candidates(&mut candidates, context);
+    candidates.sort_by_key(|candidate| sort_key(candidate, context.sticky));
+    let first = candidates
+        .first()
+        .filter(|candidate| candidate.ineligible_reason.is_none());
+    let winner = if !group.has_serving_endpoint() {
+        Err(NoOwnerReason::NoEndpoint)
+    } else if group.scope.is_empty() {
+        Err(NoOwnerReason::NotAdvertised)
     } else {
-        first.map(|it| it.node.clone()).ok_or(Nobody::NoCandidate)
+        first
+            .map(|candidate| candidate.node.clone())
+            .ok_or(NoOwnerReason::NoCandidate)
     };
-    Outcome { order, winner }
+    ElectionOutcome { candidates, winner }
 }
 
-impl Outcome {
-    /// Why nobody announces it, if so, and what stands in the way on which nodes.
-    pub fn why_nobody(&self) -> Option<String> {
-        let nobody = self.winner.as_ref().err()?;
-        if *nobody != Nobody::NoCandidate {
-            return Some(nobody.to_string());
+impl ElectionOutcome {
+    /// Describes why no node was elected, including each node's reason for being ineligible.
+    /// Returns `None` if there is a winner.
+    pub fn explain_no_owner(&self) -> Option<String> {
+        let no_owner_reason = self.winner.as_ref().err()?;
+        if *no_owner_reason != NoOwnerReason::NoCandidate {
+            return Some(no_owner_reason.to_string());
         }
-        let mut by: BTreeMap<String, Vec<&str>> = BTreeMap::new();
-        for place in &self.order {
-            let objection = place.objection.map(|it| it.to_string());
-            by.entry(objection.unwrap_or_default())
+        let mut nodes_by_reason: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+        for candidate in &self.candidates {
+            let reason = candidate.ineligible_reason.map(|reason| reason.to_string());
+            nodes_by_reason
+                .entry(reason.unwrap_or_default())
                 .or_default()
-                .push(&place.node);
+                .push(&candidate.node);
         }
-        let all = by.iter();
-        let all = all.map(|(why, nodes)| format!("not by {}: {why}", nodes.join(", ")));
-        let all: Vec<_> = all.collect();
-        Some(all.join("; "))
+        let clauses = nodes_by_reason.iter();
+        let clauses =
+            clauses.map(|(reason, nodes)| format!("not by {}: {reason}", nodes.join(", ")));
+        let clauses: Vec<_> = clauses.collect();
+        Some(clauses.join("; "))
     }
 }
 
-/// Nodes in the order in which they would announce an address, all else being equal, with
-/// what decides it.
-pub fn ranking(
+/// Sorts nodes by their tie-breaking hash for `ip`, which is the election order if all else is
+/// equal. Returns each node with its hash.
+pub fn rank_by_hash(
     ip: IpAddr,
     nodes: impl IntoIterator<Item = String>,
 ) -> impl Iterator<Item = (String, [u8; 32])> {
-    let mut nodes: Vec<_> = nodes.into_iter().map(|it| (digest(&it, ip), it)).collect();
+    let mut nodes: Vec<_> = nodes
+        .into_iter()
+        .map(|node| (tie_break_hash(&node, ip), node))
+        .collect();
     nodes.sort();
     nodes.into_iter().map(|(digest, node)| (node, digest))
 }
 
-impl fmt::Display for Nobody {
+impl fmt::Display for NoOwnerReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::NoEndpoint => "no endpoint of its services is ready or serving",
             Self::NotAdvertised => {
                 "no L2Advertisement selects both its pool and its service; add one"
             }
-            Self::Routed => {
-                "every node that serves it tells routers so by BGP; `naru bgp` shows the sessions"
+            Self::BgpOnly => {
+                "every node that serves it advertises it by BGP; `naru bgp` shows the sessions"
             }
             Self::NoCandidate => "no node can announce it, for the reasons below",
             Self::NoService => "no known service has it",
-            Self::NotYet => "the first node below is elected, but does not announce it yet",
+            Self::NotYetAnnounced => {
+                "the first node below is elected, but does not announce it yet"
+            }
         })
     }
 }
 
-impl fmt::Display for Objection {
+impl fmt::Display for IneligibleReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::NotLive => "its agent does not run, or gossip does not reach it",
             Self::Starting => "it has just started, and listens for other nodes first",
             Self::Leaving => "about to stop",
             Self::NetworkUnavailable => "its Node has the condition NetworkUnavailable",
-            Self::Excluded => {
+            Self::ExcludedByLabel => {
                 "its Node has the label node.kubernetes.io/exclude-from-external-load-balancers; \
                  remove the label, or start all agents with --ignore-exclude-lb"
             }
@@ -210,12 +230,14 @@ impl fmt::Display for Objection {
             Self::NoLocalEndpoint => {
                 "externalTrafficPolicy is Local, and it has no serving endpoint"
             }
-            Self::Withheld => "it cannot serve the address; `naru owner` on that node shows why",
+            Self::VipUnavailable => {
+                "it cannot serve the address; `naru owner` on that node shows why"
+            }
             Self::HeldDown => {
                 "it returned a short time ago (--hold-down), and others can serve \
                                the address"
             }
-            Self::Doubted => {
+            Self::Degraded => {
                 "clients get no answer from it, and others can serve the address; `naru status` on \
                  that node shows where packets get lost"
             }
@@ -223,83 +245,104 @@ impl fmt::Display for Objection {
     }
 }
 
-fn key(place: &Place, sticky: bool) -> impl Ord + use<> {
+fn sort_key(candidate: &Candidate, sticky: bool) -> impl Ord + use<> {
     (
-        place.objection.is_some(),
-        place.withheld,
-        place.doubted,
-        // Where a new pod is ready the address comes before the old one is gone.
-        place.draining,
-        sticky && !place.claims,
-        std::cmp::Reverse(place.preference),
-        place.digest,
+        candidate.ineligible_reason.is_some(),
+        candidate.unavailable_vip_count,
+        candidate.degraded,
+        // Move the VIP to a node with a ready pod before the terminating pod is gone.
+        candidate.draining,
+        sticky && !candidate.is_announcing,
+        std::cmp::Reverse(candidate.preference),
+        candidate.digest,
     )
 }
 
-fn place(subject: &Subject<'_>, field: &Field<'_>, name: &str, standing: &Standing) -> Place {
-    let nothing = Node::default();
-    let node = field.nodes.get(name).unwrap_or(&nothing);
-    let preference = subject.advertised.preference(&node.labels);
-    Place {
+fn evaluate_candidate(
+    group: &VipGroup<'_>,
+    context: &ElectionContext<'_>,
+    name: &str,
+    member: &MemberElectionState,
+) -> Candidate {
+    let default_node = Node::default();
+    let node = context.nodes.get(name).unwrap_or(&default_node);
+    let preference = group.scope.node_preference(&node.labels);
+    Candidate {
         node: name.to_owned(),
         preference: preference.unwrap_or_default(),
-        digest: digest(name, subject.key),
-        withheld: subject.addresses.intersection(&standing.withheld).count(),
-        doubted: !standing.doubted.is_disjoint(&subject.addresses),
-        claims: !standing.claims.is_disjoint(&subject.addresses),
-        draining: subject.policy == TrafficPolicy::Local && !subject.is_ready_on(name),
-        objection: objection(subject, field, name, standing, preference.is_some()),
+        digest: tie_break_hash(name, group.election_key),
+        unavailable_vip_count: group
+            .addresses
+            .intersection(&member.unavailable_vips)
+            .count(),
+        degraded: !member.degraded_vips.is_disjoint(&group.addresses),
+        is_announcing: !member.claimed_vips.is_disjoint(&group.addresses),
+        draining: group.policy == TrafficPolicy::Local && !group.has_ready_endpoint_on(name),
+        ineligible_reason: find_ineligible_reason(
+            group,
+            context,
+            name,
+            member,
+            preference.is_some(),
+        ),
     }
 }
 
-fn objection(
-    subject: &Subject<'_>,
-    field: &Field<'_>,
+fn find_ineligible_reason(
+    group: &VipGroup<'_>,
+    context: &ElectionContext<'_>,
     name: &str,
-    standing: &Standing,
+    member: &MemberElectionState,
     selected: bool,
-) -> Option<Objection> {
-    let node = field.nodes.get(name);
-    let excluded = node.is_some_and(|it| it.labels.contains_key(EXCLUDED));
-    let local = subject.policy == TrafficPolicy::Local;
-    if standing.starting {
-        Some(Objection::Starting)
-    } else if standing.leaving {
-        Some(Objection::Leaving)
-    } else if node.is_some_and(|it| it.network_unavailable) {
-        Some(Objection::NetworkUnavailable)
-    } else if excluded && !field.ignore_excluded {
-        Some(Objection::Excluded)
+) -> Option<IneligibleReason> {
+    let node = context.nodes.get(name);
+    let excluded = node.is_some_and(|node| node.labels.contains_key(EXCLUDE_LB_LABEL));
+    let local = group.policy == TrafficPolicy::Local;
+    if member.starting {
+        Some(IneligibleReason::Starting)
+    } else if member.leaving {
+        Some(IneligibleReason::Leaving)
+    } else if node.is_some_and(|node| node.network_unavailable) {
+        Some(IneligibleReason::NetworkUnavailable)
+    } else if excluded && !context.ignore_exclude_label {
+        Some(IneligibleReason::ExcludedByLabel)
     } else if !selected {
-        Some(Objection::NotSelected)
-    } else if local && !subject.is_on(name) {
-        Some(Objection::NoLocalEndpoint)
-    } else if subject.addresses.is_subset(&standing.withheld) {
-        Some(Objection::Withheld)
+        Some(IneligibleReason::NotSelected)
+    } else if local && !group.has_serving_endpoint_on(name) {
+        Some(IneligibleReason::NoLocalEndpoint)
+    } else if group.addresses.is_subset(&member.unavailable_vips) {
+        Some(IneligibleReason::VipUnavailable)
     } else {
         None
     }
 }
 
-/// Those step back where clients get no answer, and those that are held down, while others stand; from
-/// what they announce already these do not.
-fn step_back(order: &mut [Place], field: &Field<'_>) {
-    let why = |place: &Place| {
-        let standing = field.members.get(&place.node);
-        let held = standing.is_some_and(|it| it.held_down) && !place.claims;
-        let held = held.then_some(Objection::HeldDown);
-        place.doubted.then_some(Objection::Doubted).or(held)
+/// Marks degraded and held-down candidates as ineligible, provided that another eligible candidate
+/// remains. Hold-down does not apply to a node that already announces the VIP.
+fn exclude_fallback_candidates(candidates: &mut [Candidate], context: &ElectionContext<'_>) {
+    let fallback_reason = |candidate: &Candidate| {
+        let member = context.members.get(&candidate.node);
+        let held_down = member.is_some_and(|member| member.held_down) && !candidate.is_announcing;
+        let held_down = held_down.then_some(IneligibleReason::HeldDown);
+        candidate
+            .degraded
+            .then_some(IneligibleReason::Degraded)
+            .or(held_down)
     };
-    let stands = |place: &Place| place.objection.is_none() && why(place).is_none();
-    if order.iter().any(stands) {
-        for place in order {
-            place.objection = place.objection.or_else(|| why(place));
+    let is_fully_eligible = |candidate: &Candidate| {
+        candidate.ineligible_reason.is_none() && fallback_reason(candidate).is_none()
+    };
+    if candidates.iter().any(is_fully_eligible) {
+        for candidate in candidates {
+            candidate.ineligible_reason = candidate
+                .ineligible_reason
+                .or_else(|| fallback_reason(candidate));
         }
     }
 }
 
-/// The bytes that decide between equal preferences.
-fn digest(node: &str, ip: IpAddr) -> [u8; 32] {
+/// Returns the SHA-256 hash that breaks ties between nodes of equal preference.
+fn tie_break_hash(node: &str, ip: IpAddr) -> [u8; 32] {
     Sha256::digest(format!("{node}#{ip}")).into()
 }
 

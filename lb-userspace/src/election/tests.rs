@@ -1,6 +1,6 @@
 use lb_model::{
-    AddressRange, Advertisement, Balancer, BalancerName, Condition, Desired, Endpoint, Frontend,
-    Labels, Pool, Service, ServiceName,
+    AddressRange, AddressRequest, DesiredState, Endpoint, EndpointCondition, Frontend,
+    L2AdvertisementConfig, Labels, LoadBalancerName, Pool, Service, ServiceName,
 };
 use proptest::prelude::*;
 
@@ -12,27 +12,27 @@ fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
-fn names(text: &str) -> Vec<String> {
+fn split_names(text: &str) -> Vec<String> {
     text.split_whitespace().map(Into::into).collect()
 }
 
-/// The order that MetalLB 0.16 gives for these nodes and addresses, worked out once with
+/// The expected orders are those of MetalLB 0.16, computed with
 /// `printf 'NODE#ADDRESS' | sha256sum`.
 #[test]
-fn the_order_is_metallb_s() {
+fn nodes_are_ranked_in_the_same_order_as_in_metallb() {
     let cases = [
         ("alpha beta gamma", "192.168.56.11", "beta alpha gamma"),
         ("alpha beta gamma", "10.1.2.3", "gamma alpha beta"),
         ("alpha beta gamma", "2001:db8::1:0:0:5", "gamma alpha beta"),
     ];
     for (nodes, address, order) in cases {
-        let ranked = ranking(ip(address), names(nodes)).map(|(node, _)| node);
-        assert_eq!(ranked.collect::<Vec<_>>(), names(order), "{address}");
+        let ranked = rank_by_hash(ip(address), split_names(nodes)).map(|(node, _)| node);
+        assert_eq!(ranked.collect::<Vec<_>>(), split_names(order), "{address}");
     }
 }
 
-/// A service on these addresses, with an endpoint on each of the nodes.
-fn service(addresses: &[&str], on: &[&str]) -> Service {
+/// Builds a service with the given VIPs and one endpoint on each of `endpoint_nodes`.
+fn service(addresses: &[&str], endpoint_nodes: &[&str]) -> Service {
     Service {
         frontends: addresses
             .iter()
@@ -42,11 +42,11 @@ fn service(addresses: &[&str], on: &[&str]) -> Service {
             })
             .collect(),
         endpoints: (1..)
-            .zip(on)
+            .zip(endpoint_nodes)
             .map(|(n, node)| {
                 let endpoint = Endpoint {
                     weight: 1,
-                    condition: Condition::Ready,
+                    condition: EndpointCondition::Ready,
                     node: Some((*node).to_owned()),
                     name: None,
                     hints: None,
@@ -58,69 +58,83 @@ fn service(addresses: &[&str], on: &[&str]) -> Service {
     }
 }
 
-fn desired(services: impl IntoIterator<Item = (&'static str, Service)>) -> Desired {
-    Desired {
+fn desired_with_services(
+    services: impl IntoIterator<Item = (&'static str, Service)>,
+) -> DesiredState {
+    DesiredState {
         services: services
             .into_iter()
-            .map(|(name, it)| (ServiceName(format!("default/{name}:80")), it))
+            .map(|(name, service)| (ServiceName(format!("default/{name}:80")), service))
             .collect(),
-        ..Desired::default()
+        ..DesiredState::default()
     }
 }
 
-fn members(text: &str) -> BTreeMap<String, Standing> {
-    names(text)
+fn ready_members(text: &str) -> BTreeMap<String, MemberElectionState> {
+    split_names(text)
         .into_iter()
-        .map(|it| (it, Standing::default()))
+        .map(|name| (name, MemberElectionState::default()))
         .collect()
 }
 
-fn outcome(desired: &Desired, members: &BTreeMap<String, Standing>, sticky: bool) -> Outcome {
-    let field = Field {
+fn run_election(
+    desired: &DesiredState,
+    members: &BTreeMap<String, MemberElectionState>,
+    sticky: bool,
+) -> ElectionOutcome {
+    let context = ElectionContext {
         members,
         nodes: &desired.nodes,
         sticky,
-        ignore_excluded: false,
+        ignore_exclude_label: false,
     };
-    elect(&subjects(desired)[&ip(VIP)], &field)
+    elect_owner(&vip_groups(desired)[&ip(VIP)], &context)
 }
 
-fn winner(desired: &Desired, members: &BTreeMap<String, Standing>) -> Result<String, Nobody> {
-    outcome(desired, members, false).winner
+fn elect_winner(
+    desired: &DesiredState,
+    members: &BTreeMap<String, MemberElectionState>,
+) -> Result<String, NoOwnerReason> {
+    run_election(desired, members, false).winner
 }
 
 #[test]
-fn every_objection_passes_the_address_on() {
-    let desired = desired([("web", service(&[VIP], &["gamma"]))]);
-    let mut members = members("gamma alpha beta");
-    assert_eq!(winner(&desired, &members), Ok("beta".to_owned()));
+fn vip_moves_to_the_next_candidate_when_a_node_becomes_ineligible() {
+    let desired = desired_with_services([("web", service(&[VIP], &["gamma"]))]);
+    let mut members = ready_members("gamma alpha beta");
+    assert_eq!(elect_winner(&desired, &members), Ok("beta".to_owned()));
     members.get_mut("beta").unwrap().leaving = true;
-    assert_eq!(winner(&desired, &members), Ok("alpha".to_owned()));
-    members.get_mut("alpha").unwrap().withheld = [ip(VIP)].into();
-    assert_eq!(winner(&desired, &members), Ok("gamma".to_owned()));
-    members.get_mut("gamma").unwrap().withheld = [ip(VIP)].into();
-    assert_eq!(winner(&desired, &members), Err(Nobody::NoCandidate));
+    assert_eq!(elect_winner(&desired, &members), Ok("alpha".to_owned()));
+    members.get_mut("alpha").unwrap().unavailable_vips = [ip(VIP)].into();
+    assert_eq!(elect_winner(&desired, &members), Ok("gamma".to_owned()));
+    members.get_mut("gamma").unwrap().unavailable_vips = [ip(VIP)].into();
+    assert_eq!(
+        elect_winner(&desired, &members),
+        Err(NoOwnerReason::NoCandidate)
+    );
 
     let mut labelled = desired.clone();
     let node = |label: &str| Node {
         labels: Labels::from([(label.to_owned(), String::new())]),
         ..Node::default()
     };
-    labelled.nodes.insert("beta".to_owned(), node(EXCLUDED));
+    labelled
+        .nodes
+        .insert("beta".to_owned(), node(EXCLUDE_LB_LABEL));
     let unavailable = Node {
         network_unavailable: true,
         ..Node::default()
     };
     labelled.nodes.insert("alpha".to_owned(), unavailable);
-    let members = self::members("gamma alpha beta");
-    assert_eq!(winner(&labelled, &members), Ok("gamma".to_owned()));
+    let members = ready_members("gamma alpha beta");
+    assert_eq!(elect_winner(&labelled, &members), Ok("gamma".to_owned()));
 }
 
 #[test]
-fn without_an_endpoint_nobody_announces() {
-    let mut desired = desired([("web", service(&[VIP], &["gamma"]))]);
-    let endpoints = |desired: &mut Desired, condition| {
-        desired.services.change(
+fn no_node_is_elected_without_a_serving_endpoint() {
+    let mut desired = desired_with_services([("web", service(&[VIP], &["gamma"]))]);
+    let set_condition = |desired: &mut DesiredState, condition| {
+        desired.services.update_where(
             |_, _| true,
             |_, service| {
                 for endpoint in service.endpoints.values_mut() {
@@ -129,53 +143,59 @@ fn without_an_endpoint_nobody_announces() {
             },
         );
     };
-    let members = members("gamma alpha");
-    endpoints(&mut desired, Condition::Draining);
-    assert!(winner(&desired, &members).is_ok());
-    endpoints(&mut desired, Condition::Unhealthy);
-    assert_eq!(winner(&desired, &members), Err(Nobody::NoEndpoint));
+    let members = ready_members("gamma alpha");
+    set_condition(&mut desired, EndpointCondition::Draining);
+    assert!(elect_winner(&desired, &members).is_ok());
+    set_condition(&mut desired, EndpointCondition::Unhealthy);
+    assert_eq!(
+        elect_winner(&desired, &members),
+        Err(NoOwnerReason::NoEndpoint)
+    );
 }
 
 #[test]
-fn policy_local_asks_for_an_endpoint_on_the_node() {
+fn policy_local_elects_only_nodes_with_a_local_endpoint() {
     let mut local = service(&[VIP], &["gamma"]);
     local.external_policy = TrafficPolicy::Local;
-    let mut desired = desired([("web", local.clone())]);
-    let members = members("gamma alpha beta");
-    assert_eq!(winner(&desired, &members), Ok("gamma".to_owned()));
-    // Another service on the address that any node serves.
+    let mut desired = desired_with_services([("web", local.clone())]);
+    let members = ready_members("gamma alpha beta");
+    assert_eq!(elect_winner(&desired, &members), Ok("gamma".to_owned()));
+    // A second service with policy Cluster on the same VIP makes every node eligible.
     desired.services.insert(
         ServiceName("default/dns:53".to_owned()),
         service(&[VIP], &["alpha"]),
     );
-    assert_eq!(winner(&desired, &members), Ok("beta".to_owned()));
-    // Nobody says where the endpoint is: the node itself finds out.
+    assert_eq!(elect_winner(&desired, &members), Ok("beta".to_owned()));
+    // If the endpoint's node is unknown, every node is eligible and checks for itself.
     for endpoint in local.endpoints.values_mut() {
         endpoint.node = None;
     }
-    let unknown = self::desired([("web", local)]);
-    assert_eq!(winner(&unknown, &members), Ok("beta".to_owned()));
+    let unknown = desired_with_services([("web", local)]);
+    assert_eq!(elect_winner(&unknown, &members), Ok("beta".to_owned()));
 }
 
 #[test]
-fn a_pair_of_families_and_what_shares_with_it_stays_together() {
-    let desired = desired([
+fn dual_stack_and_shared_addresses_form_one_vip_group() {
+    let desired = desired_with_services([
         ("a", service(&["192.168.56.12", "fd00::12"], &["gamma"])),
         ("b", service(&["192.168.56.12"], &["gamma"])),
         ("c", service(&["fd00::12", "fd00::11"], &["gamma"])),
         ("d", service(&[VIP], &["gamma"])),
     ]);
-    let subjects = subjects(&desired);
-    let together = &subjects[&ip("fd00::11")];
-    assert_eq!(together.key, ip("192.168.56.12"));
-    assert_eq!(together.addresses.len(), 3);
-    assert_eq!(subjects[&ip("fd00::12")], *together);
-    assert_eq!(subjects[&ip(VIP)].addresses.len(), 1);
+    let groups = vip_groups(&desired);
+    let group = &groups[&ip("fd00::11")];
+    assert_eq!(group.election_key, ip("192.168.56.12"));
+    assert_eq!(group.addresses.len(), 3);
+    assert_eq!(groups[&ip("fd00::12")], *group);
+    assert_eq!(groups[&ip(VIP)].addresses.len(), 1);
 }
 
-/// A pool that holds the address, and a service out of it with a label.
-fn pooled(advertisements: impl IntoIterator<Item = Advertisement>) -> Desired {
-    let mut desired = desired([("web", service(&[VIP], &["gamma"]))]);
+/// Builds a desired state with a pool that contains `VIP`, a labelled Service that uses it, and the
+/// given advertisements.
+fn desired_with_pool(
+    advertisements: impl IntoIterator<Item = L2AdvertisementConfig>,
+) -> DesiredState {
+    let mut desired = desired_with_services([("web", service(&[VIP], &["gamma"]))]);
     let pool = Pool {
         ranges: vec![AddressRange {
             first: ip("192.168.56.10"),
@@ -188,15 +208,15 @@ fn pooled(advertisements: impl IntoIterator<Item = Advertisement>) -> Desired {
         ..Pool::default()
     };
     desired.pools.insert("lan".to_owned(), pool);
-    let balancer = Balancer {
+    let balancer = AddressRequest {
         namespace: "default".to_owned(),
         namespace_labels: Labels::new(),
         labels: Labels::from([("app".to_owned(), "web".to_owned())]),
-        requested: Vec::new(),
-        pool: None,
-        given: Vec::new(),
+        requested_addresses: Vec::new(),
+        requested_pool: None,
+        status_addresses: Vec::new(),
         families: Vec::new(),
-        one_family_will_do: false,
+        prefer_dual_stack: false,
         sharing_key: None,
         backend_key: String::new(),
         external_policy: TrafficPolicy::Cluster,
@@ -206,8 +226,8 @@ fn pooled(advertisements: impl IntoIterator<Item = Advertisement>) -> Desired {
         )]),
     };
     desired
-        .balancers
-        .insert(BalancerName("default/web".to_owned()), balancer);
+        .address_requests
+        .insert(LoadBalancerName("default/web".to_owned()), balancer);
     for name in ["gamma", "alpha", "beta"] {
         let node = Node {
             labels: Labels::from([("name".to_owned(), name.to_owned())]),
@@ -217,16 +237,16 @@ fn pooled(advertisements: impl IntoIterator<Item = Advertisement>) -> Desired {
     }
     for (n, advertisement) in (1..).zip(advertisements) {
         desired
-            .advertisements
+            .l2_advertisements
             .insert(format!("l2-{n}"), advertisement);
     }
     desired
 }
 
-fn of_pool(pool: &str) -> Advertisement {
-    Advertisement {
+fn advertisement_for_pool(pool: &str) -> L2AdvertisementConfig {
+    L2AdvertisementConfig {
         pools: BTreeSet::from([pool.to_owned()]),
-        ..Advertisement::default()
+        ..L2AdvertisementConfig::default()
     }
 }
 
@@ -235,40 +255,57 @@ fn selector(key: &str, value: &str) -> kube_core::Selector {
 }
 
 #[test]
-fn advertisements_admit_and_prefer_nodes() {
-    let members = members("gamma alpha beta");
-    let elected = |advertisements: Vec<Advertisement>| winner(&pooled(advertisements), &members);
-    assert_eq!(elected(vec![]), Err(Nobody::NotAdvertised));
-    assert_eq!(elected(vec![of_pool("other")]), Err(Nobody::NotAdvertised));
-    assert_eq!(elected(vec![of_pool("lan")]), Ok("beta".to_owned()));
+fn advertisement_selectors_and_weights_determine_the_winner() {
+    let members = ready_members("gamma alpha beta");
+    let elected = |advertisements: Vec<L2AdvertisementConfig>| {
+        elect_winner(&desired_with_pool(advertisements), &members)
+    };
+    assert_eq!(elected(vec![]), Err(NoOwnerReason::NotAdvertised));
+    assert_eq!(
+        elected(vec![advertisement_for_pool("other")]),
+        Err(NoOwnerReason::NotAdvertised)
+    );
+    assert_eq!(
+        elected(vec![advertisement_for_pool("lan")]),
+        Ok("beta".to_owned())
+    );
 
-    let only_gamma = Advertisement {
+    let only_gamma = L2AdvertisementConfig {
         node_selectors: vec![selector("name", "gamma")],
-        ..of_pool("lan")
+        ..advertisement_for_pool("lan")
     };
     assert_eq!(elected(vec![only_gamma.clone()]), Ok("gamma".to_owned()));
-    let nobody = Advertisement {
+    let selects_no_node = L2AdvertisementConfig {
         node_selectors: vec![selector("name", "delta")],
-        ..of_pool("lan")
+        ..advertisement_for_pool("lan")
     };
-    assert_eq!(elected(vec![nobody.clone()]), Err(Nobody::NoCandidate));
-    assert_eq!(elected(vec![nobody, only_gamma]), Ok("gamma".to_owned()));
+    assert_eq!(
+        elected(vec![selects_no_node.clone()]),
+        Err(NoOwnerReason::NoCandidate)
+    );
+    assert_eq!(
+        elected(vec![selects_no_node, only_gamma]),
+        Ok("gamma".to_owned())
+    );
 
-    let of_others = Advertisement {
+    let for_other_service = L2AdvertisementConfig {
         service_selectors: vec![selector("app", "db")],
-        ..of_pool("lan")
+        ..advertisement_for_pool("lan")
     };
-    assert_eq!(elected(vec![of_others]), Err(Nobody::NotAdvertised));
+    assert_eq!(
+        elected(vec![for_other_service]),
+        Err(NoOwnerReason::NotAdvertised)
+    );
 
-    let preferring = |weight, name| Advertisement {
-        preferences: vec![(weight, selector("name", name))],
-        ..of_pool("lan")
+    let preferring = |weight, name| L2AdvertisementConfig {
+        node_preferences: vec![(weight, selector("name", name))],
+        ..advertisement_for_pool("lan")
     };
     assert_eq!(
         elected(vec![preferring(1, "gamma")]),
         Ok("gamma".to_owned())
     );
-    // Weights add up over advertisements.
+    // The weights of all advertisements are summed.
     let split = vec![
         preferring(40, "gamma"),
         preferring(30, "alpha"),
@@ -278,131 +315,137 @@ fn advertisements_admit_and_prefer_nodes() {
 }
 
 #[test]
-fn interfaces_are_those_of_all_that_admit_the_node() {
-    let on = |name: &str, interfaces: &[&str]| Advertisement {
+fn node_announces_on_the_interfaces_of_all_advertisements_that_select_it() {
+    let advertise_on = |name: &str, interfaces: &[&str]| L2AdvertisementConfig {
         node_selectors: vec![selector("name", name)],
-        interfaces: interfaces.iter().map(|it| (*it).to_owned()).collect(),
-        ..of_pool("lan")
+        interfaces: interfaces
+            .iter()
+            .map(|interface| (*interface).to_owned())
+            .collect(),
+        ..advertisement_for_pool("lan")
     };
-    let desired = pooled([
-        on("gamma", &["eth0"]),
-        on("gamma", &["eth1"]),
-        on("alpha", &[]),
+    let desired = desired_with_pool([
+        advertise_on("gamma", &["eth0"]),
+        advertise_on("gamma", &["eth1"]),
+        advertise_on("alpha", &[]),
     ]);
-    let subjects = subjects(&desired);
-    let advertised = &subjects[&ip(VIP)].advertised;
-    let there =
-        |node: &str, interface| advertised.on_interface(&desired.nodes[node].labels, interface);
-    assert!(there("gamma", "eth0") && there("gamma", "eth1") && !there("gamma", "eth2"));
-    assert!(there("alpha", "eth2"));
-    assert!(!there("beta", "eth0"));
+    let groups = vip_groups(&desired);
+    let scope = &groups[&ip(VIP)].scope;
+    let allows =
+        |node: &str, interface| scope.allows_interface(&desired.nodes[node].labels, interface);
+    assert!(allows("gamma", "eth0") && allows("gamma", "eth1") && !allows("gamma", "eth2"));
+    assert!(allows("alpha", "eth2"));
+    assert!(!allows("beta", "eth0"));
 }
 
 #[test]
-fn a_sticky_address_stays_with_whoever_has_it() {
-    let desired = desired([("web", service(&[VIP], &["gamma"]))]);
-    let mut members = members("gamma alpha beta");
-    members.get_mut("gamma").unwrap().claims = [ip(VIP)].into();
+fn sticky_vip_stays_with_its_current_owner_until_it_leaves() {
+    let desired = desired_with_services([("web", service(&[VIP], &["gamma"]))]);
+    let mut members = ready_members("gamma alpha beta");
+    members.get_mut("gamma").unwrap().claimed_vips = [ip(VIP)].into();
     assert_eq!(
-        outcome(&desired, &members, false).winner,
+        run_election(&desired, &members, false).winner,
         Ok("beta".to_owned())
     );
     assert_eq!(
-        outcome(&desired, &members, true).winner,
+        run_election(&desired, &members, true).winner,
         Ok("gamma".to_owned())
     );
     members.get_mut("gamma").unwrap().leaving = true;
     assert_eq!(
-        outcome(&desired, &members, true).winner,
+        run_election(&desired, &members, true).winner,
         Ok("beta".to_owned())
     );
 }
 
 #[test]
-fn who_is_held_down_serves_where_nobody_else_can() {
-    let desired = desired([("web", service(&[VIP], &["gamma"]))]);
-    let mut members = members("gamma beta");
+fn held_down_node_is_elected_only_if_no_other_node_is_eligible() {
+    let desired = desired_with_services([("web", service(&[VIP], &["gamma"]))]);
+    let mut members = ready_members("gamma beta");
     members.get_mut("beta").unwrap().held_down = true;
-    assert_eq!(winner(&desired, &members), Ok("gamma".to_owned()));
-    members.get_mut("gamma").unwrap().withheld = [ip(VIP)].into();
-    assert_eq!(winner(&desired, &members), Ok("beta".to_owned()));
-    // What it has had to take, it keeps.
-    members.get_mut("gamma").unwrap().withheld = [].into();
-    members.get_mut("beta").unwrap().claims = [ip(VIP)].into();
+    assert_eq!(elect_winner(&desired, &members), Ok("gamma".to_owned()));
+    members.get_mut("gamma").unwrap().unavailable_vips = [ip(VIP)].into();
+    assert_eq!(elect_winner(&desired, &members), Ok("beta".to_owned()));
+    // A held-down node keeps a VIP that it already announces.
+    members.get_mut("gamma").unwrap().unavailable_vips = [].into();
+    members.get_mut("beta").unwrap().claimed_vips = [ip(VIP)].into();
     assert_eq!(
-        outcome(&desired, &members, true).winner,
+        run_election(&desired, &members, true).winner,
         Ok("beta".to_owned())
     );
 }
 
 proptest! {
-    /// Removing a loser changes nothing, and a new node takes an address only where it
-    /// sorts first.
+    /// Removing a node other than the winner changes nothing, and a new node can only take the VIP
+    /// itself.
     #[test]
-    fn only_the_winner_s_coming_and_going_moves_an_address(
+    fn vip_moves_only_if_its_owner_leaves_or_a_new_node_wins(
         nodes in prop::collection::btree_set("[a-z]{1,6}", 1..9),
         new in "[a-z]{7}",
         leaves in any::<prop::sample::Index>(),
     ) {
-        let desired = desired([("web", service(&[VIP], &["x"]))]);
-        let all: BTreeMap<_, _> = nodes.iter().map(|it| (it.clone(), Standing::default())).collect();
-        let before = winner(&desired, &all).unwrap();
-        let gone = nodes.iter().nth(leaves.index(nodes.len())).unwrap();
-        let mut fewer = all.clone();
-        fewer.remove(gone);
-        if *gone != before {
-            prop_assert_eq!(winner(&desired, &fewer).unwrap(), before.clone());
+        let desired = desired_with_services([("web", service(&[VIP], &["x"]))]);
+        let members: BTreeMap<_, _> = nodes.iter().map(|name| (name.clone(), MemberElectionState::default())).collect();
+        let before = elect_winner(&desired, &members).unwrap();
+        let removed = nodes.iter().nth(leaves.index(nodes.len())).unwrap();
+        let mut fewer = members.clone();
+        fewer.remove(removed);
+        if *removed != before {
+            prop_assert_eq!(elect_winner(&desired, &fewer).unwrap(), before.clone());
         }
-        let mut more = all;
-        more.insert(new.clone(), Standing::default());
-        let after = winner(&desired, &more).unwrap();
+        let mut more = members;
+        more.insert(new.clone(), MemberElectionState::default());
+        let after = elect_winner(&desired, &more).unwrap();
         prop_assert!(after == before || after == new);
     }
 }
 
 #[test]
-fn with_policy_local_a_node_whose_pods_are_ending_gives_way_to_one_with_a_ready_pod() {
-    let members = members("gamma alpha beta");
+fn policy_local_prefers_a_node_with_a_ready_pod_to_one_with_terminating_pods() {
+    let members = ready_members("gamma alpha beta");
     let mut service = service(&[VIP], &["beta", "gamma"]);
     service.external_policy = TrafficPolicy::Local;
     let on_beta = service.endpoints.values_mut().next().unwrap();
-    on_beta.condition = Condition::Draining;
-    let mut desired = desired([("web", service)]);
-    assert_eq!(winner(&desired, &members), Ok("gamma".to_owned()));
-    // Better one that is ending than none.
-    let all = &mut desired.services;
-    all.change(
+    on_beta.condition = EndpointCondition::Draining;
+    let mut desired = desired_with_services([("web", service)]);
+    assert_eq!(elect_winner(&desired, &members), Ok("gamma".to_owned()));
+    // A terminating pod is better than no pod.
+    let services = &mut desired.services;
+    services.update_where(
         |_, _| true,
-        |_, it| {
-            it.endpoints
-                .retain(|_, it| it.condition == Condition::Draining);
+        |_, service| {
+            service
+                .endpoints
+                .retain(|_, endpoint| endpoint.condition == EndpointCondition::Draining);
         },
     );
-    assert_eq!(winner(&desired, &members), Ok("beta".to_owned()));
+    assert_eq!(elect_winner(&desired, &members), Ok("beta".to_owned()));
 }
 
 #[test]
-fn where_all_nodes_are_excluded_the_reason_and_the_switch_are_told() {
-    let mut desired = desired([("web", service(&[VIP], &["cp"]))]);
-    let labels = Labels::from([(EXCLUDED.to_owned(), String::new())]);
+fn explanation_suggests_ignore_exclude_lb_when_all_nodes_are_excluded() {
+    let mut desired = desired_with_services([("web", service(&[VIP], &["cp"]))]);
+    let labels = Labels::from([(EXCLUDE_LB_LABEL.to_owned(), String::new())]);
     let node = Node {
         labels,
         ..Node::default()
     };
     desired.nodes.insert("cp".to_owned(), node);
-    let members = members("cp");
-    let why = outcome(&desired, &members, false).why_nobody().unwrap();
+    let members = ready_members("cp");
+    let explanation = run_election(&desired, &members, false)
+        .explain_no_owner()
+        .unwrap();
     assert!(
-        why.contains("not by cp") && why.contains("--ignore-exclude-lb"),
-        "{why}"
+        explanation.contains("not by cp") && explanation.contains("--ignore-exclude-lb"),
+        "{explanation}"
     );
-    let field = Field {
+    let context = ElectionContext {
         members: &members,
         nodes: &desired.nodes,
         sticky: false,
-        ignore_excluded: true,
+        ignore_exclude_label: true,
     };
-    let elected = elect(&subjects(&desired)[&ip(VIP)], &field);
+    let elected = elect_owner(&vip_groups(&desired)[&ip(VIP)], &context);
     assert_eq!(elected.winner, Ok("cp".to_owned()));
-    assert_eq!(elected.why_nobody(), None);
+    assert_eq!(elected.explain_no_owner(), None);
 }

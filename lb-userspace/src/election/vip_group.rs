@@ -1,4 +1,4 @@
-//! What is elected about: addresses that the same node announces.
+//! VIP groups: the sets of addresses that one node announces together. Each group has one election.
 
 use std::{
     cell::OnceCell,
@@ -8,265 +8,320 @@ use std::{
 
 use kube_core::{Selector, SelectorExt};
 use lb_model::{
-    Advertisement, Balancer, Condition, Desired, Endpoint, Labels, Service, ServiceName,
-    TrafficPolicy, with_prefix,
+    AddressRequest, DesiredState, Endpoint, EndpointCondition, L2AdvertisementConfig, Labels,
+    Service, ServiceName, TrafficPolicy, with_ipv6_prefix,
 };
 
-/// Addresses that stay together: those of a service of two families, and of all that share
-/// one with it.
+/// VIPs that fail over together: the addresses of a dual-stack service, and of all services that
+/// share an address with it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Subject<'a> {
-    /// The address that the order goes by: the first one of the Service's status, else, and where
-    /// several Services share addresses, the first one, IPv4 before IPv6.
-    pub key: IpAddr,
-    /// All of them.
+pub struct VipGroup<'a> {
+    /// The address that is hashed to rank the nodes. For a single Service, this is the first
+    /// address in its status. Otherwise it is the group's lowest address, IPv4 before IPv6.
+    pub election_key: IpAddr,
+    /// All VIPs in the group.
     pub addresses: BTreeSet<IpAddr>,
-    /// The services on them.
-    pub services: BTreeSet<&'a ServiceName>,
-    /// Who may announce them, as far as advertisements say it.
-    pub advertised: Advertised<'a>,
-    /// Local where every service on them is.
+    /// The names of the services that use the group's VIPs.
+    pub service_names: BTreeSet<&'a ServiceName>,
+    /// The L2Advertisements that determine which nodes may announce the VIPs.
+    pub scope: AnnounceScope<'a>,
+    /// The group's external traffic policy: `Local` only if every service in the group uses
+    /// `Local`.
     pub policy: TrafficPolicy,
-    /// Those services, as far as a source says what they are.
-    behind: Option<Vec<&'a Service>>,
-    /// Where endpoints of these serve, once somebody asks.
-    places: OnceCell<BTreeSet<Option<&'a str>>>,
+    /// The definitions of the group's services. `None` if only the address is known.
+    service_specs: Option<Vec<&'a Service>>,
+    /// The nodes that have a serving endpoint, computed on first use. `None` stands for an endpoint
+    /// whose node is unknown.
+    endpoint_nodes: OnceCell<BTreeSet<Option<&'a str>>>,
 }
 
-/// Who may announce an address.
+/// The nodes and interfaces on which a VIP may be announced.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Advertised<'a> {
-    /// Every node, on all interfaces: it is of no pool.
+pub enum AnnounceScope<'a> {
+    /// All nodes and interfaces, because the VIP belongs to no pool.
     Everywhere,
-    /// Those that one of these admits.
-    By(Vec<&'a Advertisement>),
+    /// The nodes and interfaces that at least one of these L2Advertisements selects.
+    SelectedBy(Vec<&'a L2AdvertisementConfig>),
 }
 
-/// The subjects of what is wanted, by every address. Services have their addresses by now,
-/// and nothing that only this node knows is laid over them.
-pub fn subjects(desired: &Desired) -> BTreeMap<IpAddr, Subject<'_>> {
-    let balancers = balancers(desired);
-    let mut groups: Vec<Option<Subject<'_>>> = Vec::new();
-    let mut places: BTreeMap<IpAddr, usize> = BTreeMap::new();
-    for unit in units(desired, &balancers) {
-        let touched: BTreeSet<usize> = unit
+/// Builds the VIP groups of the desired state, and returns them indexed by each of their addresses.
+///
+/// The services must already have their addresses, and `desired` must not contain node-local
+/// changes, so that all nodes compute the same groups.
+pub fn vip_groups(desired: &DesiredState) -> BTreeMap<IpAddr, VipGroup<'_>> {
+    let balancers = load_balancers_by_port(desired);
+    let mut groups: Vec<Option<VipGroup<'_>>> = Vec::new();
+    let mut group_indexes: BTreeMap<IpAddr, usize> = BTreeMap::new();
+    for service_group in per_service_groups(desired, &balancers) {
+        let overlapping: BTreeSet<usize> = service_group
             .addresses
             .iter()
-            .filter_map(|ip| places.get(ip).copied())
+            .filter_map(|ip| group_indexes.get(ip).copied())
             .collect();
-        // What is there takes the unit in: it may be the hundredth on its address.
-        let there = touched.into_iter().filter_map(|it| groups[it].take());
-        let merged = match there.reduce(joined) {
-            Some(group) => joined(group, unit),
-            None => unit,
+        // Merge the new service into the existing group, which may already have hundreds of
+        // services.
+        let existing_groups = overlapping
+            .into_iter()
+            .filter_map(|index| groups[index].take());
+        let merged = match existing_groups.reduce(merge_groups) {
+            Some(group) => merge_groups(group, service_group),
+            None => service_group,
         };
-        places.extend(merged.addresses.iter().map(|&ip| (ip, groups.len())));
+        group_indexes.extend(merged.addresses.iter().map(|&ip| (ip, groups.len())));
         groups.push(Some(merged));
     }
-    let mut found = BTreeMap::new();
-    for mut subject in groups.into_iter().flatten() {
-        subject.advertised = advertised(&subject, desired, &balancers);
-        // A new prefix is no reason for another owner.
+    let mut groups_by_ip = BTreeMap::new();
+    for mut group in groups.into_iter().flatten() {
+        group.scope = announce_scope(&group, desired, &balancers);
+        // Ignore the IPv6 prefix, so that a prefix change does not move the VIP to another node.
         let mut pools = desired.pools.values();
-        if pools.any(|it| it.prefix_from.is_some() && it.contains(subject.key)) {
-            subject.key = with_prefix(subject.key, std::net::Ipv6Addr::UNSPECIFIED);
+        if pools.any(|pool| pool.prefix_interface.is_some() && pool.contains(group.election_key)) {
+            group.election_key =
+                with_ipv6_prefix(group.election_key, std::net::Ipv6Addr::UNSPECIFIED);
         }
-        // Most have one address, or one of each family.
-        let mut addresses = subject.addresses.clone();
+        // Move the group into the last entry to save a clone. Most groups have only one or two
+        // addresses.
+        let mut addresses = group.addresses.clone();
         let last = addresses.pop_last();
-        found.extend(addresses.into_iter().map(|ip| (ip, subject.clone())));
-        found.extend(last.map(|ip| (ip, subject)));
+        groups_by_ip.extend(addresses.into_iter().map(|ip| (ip, group.clone())));
+        groups_by_ip.extend(last.map(|ip| (ip, group)));
     }
-    found
+    groups_by_ip
 }
 
-/// The Service that a service is a port of.
-fn balancers(desired: &Desired) -> BTreeMap<&ServiceName, &Balancer> {
-    let all = desired.balancers.values();
-    all.flat_map(|it| it.ports.keys().map(move |port| (port, it)))
+/// Maps each service port to the LoadBalancer Service that it belongs to.
+fn load_balancers_by_port(desired: &DesiredState) -> BTreeMap<&ServiceName, &AddressRequest> {
+    let balancers = desired.address_requests.values();
+    balancers
+        .flat_map(|balancer| balancer.ports.keys().map(move |port| (port, balancer)))
         .collect()
 }
 
-/// A subject for each Service of type LoadBalancer, and for each service that is none.
-fn units<'a>(
-    desired: &'a Desired,
-    balancers: &BTreeMap<&ServiceName, &Balancer>,
-) -> impl Iterator<Item = Subject<'a>> {
-    let together = desired
-        .balancers
-        .values()
-        .map(|it| (it.ports.keys().collect(), it.given.as_slice()));
-    // Most have cluster IPs alone.
+/// Returns the groups before merging: one for each Service of type LoadBalancer, and one for each
+/// other service that has a frontend.
+fn per_service_groups<'a>(
+    desired: &'a DesiredState,
+    balancers: &BTreeMap<&ServiceName, &AddressRequest>,
+) -> impl Iterator<Item = VipGroup<'a>> {
+    let balancer_ports = desired.address_requests.values().map(|balancer| {
+        (
+            balancer.ports.keys().collect(),
+            balancer.status_addresses.as_slice(),
+        )
+    });
+    // Skip the services that have only cluster IPs, which are the majority.
     let services = desired.services.iter();
     let services = services.filter(|(_, service)| !service.frontends.is_empty());
-    let alone = services.map(|(name, _)| name);
-    let alone = alone.filter(|it| !balancers.contains_key(it));
-    together
-        .chain(alone.map(|it| (vec![it], &[] as &[IpAddr])))
-        .filter_map(move |(names, given): (Vec<&ServiceName>, &[IpAddr])| {
-            let services = names
-                .into_iter()
-                .filter_map(|name| desired.services.get_key_value(name));
-            services
-                .clone()
-                .any(|(_, service)| !service.frontends.is_empty())
-                .then_some(())?;
-            let mut subject = services
-                .map(|(name, service)| Subject::of(name, service))
-                .reduce(joined)?;
-            // MetalLB goes by the first one in the Service's status, of whatever family.
-            if let Some(first) = given.iter().find(|it| subject.addresses.contains(it)) {
-                subject.key = *first;
-            }
-            Some(subject)
-        })
+    let standalone = services.map(|(name, _)| name);
+    let standalone = standalone.filter(|name| !balancers.contains_key(name));
+    balancer_ports
+        .chain(standalone.map(|name| (vec![name], &[] as &[IpAddr])))
+        .filter_map(
+            move |(names, assigned_ips): (Vec<&ServiceName>, &[IpAddr])| {
+                let services = names
+                    .into_iter()
+                    .filter_map(|name| desired.services.get_key_value(name));
+                services
+                    .clone()
+                    .any(|(_, service)| !service.frontends.is_empty())
+                    .then_some(())?;
+                let mut group = services
+                    .map(|(name, service)| VipGroup::from_service(name, service))
+                    .reduce(merge_groups)?;
+                // MetalLB hashes the first address in the Service's status, regardless of its family.
+                if let Some(first) = assigned_ips.iter().find(|ip| group.addresses.contains(ip)) {
+                    group.election_key = *first;
+                }
+                Some(group)
+            },
+        )
 }
 
-fn joined<'a>(mut one: Subject<'a>, other: Subject<'a>) -> Subject<'a> {
-    one.join(other);
-    one
+fn merge_groups<'a>(mut group: VipGroup<'a>, other: VipGroup<'a>) -> VipGroup<'a> {
+    group.merge(other);
+    group
 }
 
-fn advertised<'a>(
-    subject: &Subject<'_>,
-    desired: &'a Desired,
-    balancers: &BTreeMap<&ServiceName, &'a Balancer>,
-) -> Advertised<'a> {
+fn announce_scope<'a>(
+    group: &VipGroup<'_>,
+    desired: &'a DesiredState,
+    balancers: &BTreeMap<&ServiceName, &'a AddressRequest>,
+) -> AnnounceScope<'a> {
     let pools: BTreeSet<&str> = desired
         .pools
         .iter()
         .filter(|(_, pool)| {
-            let mut addresses = subject.addresses.iter();
+            let mut addresses = group.addresses.iter();
             addresses.any(|&ip| pool.contains(ip))
         })
         .map(|(name, _)| name.as_str())
         .collect();
     if pools.is_empty() {
-        return Advertised::Everywhere;
+        return AnnounceScope::Everywhere;
     }
-    let nothing = Labels::new();
-    let labels: Vec<&Labels> = subject
-        .services
+    let no_labels = Labels::new();
+    let labels: Vec<&Labels> = group
+        .service_names
         .iter()
-        .map(|name| balancers.get(name).map_or(&nothing, |it| &it.labels))
+        .map(|name| {
+            balancers
+                .get(name)
+                .map_or(&no_labels, |balancer| &balancer.labels)
+        })
         .collect();
-    let about = |it: &&Advertisement| {
-        let named = it.pools.iter().any(|pool| pools.contains(pool.as_str()));
+    let applies_to_group = |advertisement: &&L2AdvertisementConfig| {
+        let selects_pool = advertisement
+            .pools
+            .iter()
+            .any(|pool| pools.contains(pool.as_str()));
         let mut services = labels.iter();
-        named && services.any(|labels| any_of(&it.service_selectors, labels))
+        selects_pool
+            && services.any(|labels| any_selector_matches(&advertisement.service_selectors, labels))
     };
-    Advertised::By(desired.advertisements.values().filter(about).collect())
+    AnnounceScope::SelectedBy(
+        desired
+            .l2_advertisements
+            .values()
+            .filter(applies_to_group)
+            .collect(),
+    )
 }
 
-/// Whether some selector selects it; without any, all are selected.
-fn any_of(selectors: &[Selector], labels: &Labels) -> bool {
-    selectors.is_empty() || selectors.iter().any(|it| it.matches(labels))
+/// Checks whether any selector matches `labels`. An empty list of selectors matches everything.
+fn any_selector_matches(selectors: &[Selector], labels: &Labels) -> bool {
+    selectors.is_empty() || selectors.iter().any(|selector| selector.matches(labels))
 }
 
-// === impl Subject ===
+// === impl VipGroup ===
 
-impl<'a> Subject<'a> {
-    fn of(name: &'a ServiceName, service: &'a Service) -> Self {
-        let addresses: BTreeSet<IpAddr> = service.frontends.iter().map(|it| it.addr.ip()).collect();
+impl<'a> VipGroup<'a> {
+    fn from_service(name: &'a ServiceName, service: &'a Service) -> Self {
+        let addresses: BTreeSet<IpAddr> = service
+            .frontends
+            .iter()
+            .map(|frontend| frontend.addr.ip())
+            .collect();
         Self {
-            key: addresses
+            election_key: addresses
                 .first()
                 .copied()
                 .unwrap_or(IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED)),
-            services: BTreeSet::from([name]),
-            advertised: Advertised::Everywhere,
+            service_names: BTreeSet::from([name]),
+            scope: AnnounceScope::Everywhere,
             policy: service.external_policy,
-            behind: Some(vec![service]),
-            places: OnceCell::new(),
+            service_specs: Some(vec![service]),
+            endpoint_nodes: OnceCell::new(),
             addresses,
         }
     }
 
-    /// An address of which nothing is known but that it is served.
-    pub fn bare(ip: IpAddr) -> Self {
+    /// Creates a group for an address whose services are unknown. Every node is assumed to be able
+    /// to serve it.
+    pub fn from_address(ip: IpAddr) -> Self {
         Self {
-            key: ip,
+            election_key: ip,
             addresses: BTreeSet::from([ip]),
-            services: BTreeSet::new(),
-            advertised: Advertised::Everywhere,
+            service_names: BTreeSet::new(),
+            scope: AnnounceScope::Everywhere,
             policy: TrafficPolicy::Cluster,
-            behind: None,
-            places: OnceCell::new(),
+            service_specs: None,
+            endpoint_nodes: OnceCell::new(),
         }
     }
 
-    fn join(&mut self, other: Self) {
+    fn merge(&mut self, other: Self) {
         self.addresses.extend(other.addresses);
-        self.services.extend(other.services);
-        self.behind = self.behind.take().zip(other.behind).map(|(mut all, more)| {
-            all.extend(more);
-            all
-        });
-        self.places = OnceCell::new();
+        self.service_names.extend(other.service_names);
+        self.service_specs =
+            self.service_specs
+                .take()
+                .zip(other.service_specs)
+                .map(|(mut specs, other_specs)| {
+                    specs.extend(other_specs);
+                    specs
+                });
+        self.endpoint_nodes = OnceCell::new();
         if other.policy == TrafficPolicy::Cluster {
             self.policy = TrafficPolicy::Cluster;
         }
         if let Some(&first) = self.addresses.first() {
-            self.key = first;
+            self.election_key = first;
         }
     }
 
-    /// Whether any endpoint is ready or serving; where nothing is known of them, one is.
-    pub fn is_usable(&self) -> bool {
-        self.behind.is_none() || self.serving().next().is_some()
+    /// Checks whether any endpoint of the group is ready or serving. Returns true if the services
+    /// are unknown.
+    pub fn has_serving_endpoint(&self) -> bool {
+        self.service_specs.is_none() || self.serving_endpoints().next().is_some()
     }
 
-    /// Whether an endpoint that serves is on this node, as far as the source says it; where
-    /// it does not, the node itself knows.
-    pub fn is_on(&self, node: &str) -> bool {
-        let places = || self.serving().map(|it| it.node.as_deref()).collect();
-        let places = self.places.get_or_init(places);
-        self.behind.is_none() || places.contains(&None) || places.contains(&Some(node))
+    /// Checks whether `node` has a serving endpoint of the group. Also returns true if an
+    /// endpoint's node is unknown, because each node then checks for itself.
+    pub fn has_serving_endpoint_on(&self, node: &str) -> bool {
+        let collect_nodes = || {
+            self.serving_endpoints()
+                .map(|endpoint| endpoint.node.as_deref())
+                .collect()
+        };
+        let nodes = self.endpoint_nodes.get_or_init(collect_nodes);
+        self.service_specs.is_none() || nodes.contains(&None) || nodes.contains(&Some(node))
     }
 
-    /// The same of an endpoint that takes new flows.
-    pub fn is_ready_on(&self, node: &str) -> bool {
+    /// Checks whether `node` has an endpoint that accepts new flows. An endpoint whose node is
+    /// unknown counts for every node.
+    pub fn has_ready_endpoint_on(&self, node: &str) -> bool {
         let mut ready = self
-            .serving()
-            .filter(|it| it.condition != Condition::Draining);
-        self.behind.is_none() || ready.any(|it| it.node.as_deref().is_none_or(|it| it == node))
+            .serving_endpoints()
+            .filter(|endpoint| endpoint.condition != EndpointCondition::Draining);
+        self.service_specs.is_none()
+            || ready.any(|endpoint| endpoint.node.as_deref().is_none_or(|name| name == node))
     }
 
-    fn serving(&self) -> impl Iterator<Item = &'a Endpoint> {
-        let services = self.behind.iter().flatten();
-        let endpoints = services.flat_map(|it| it.endpoints.values());
-        endpoints.filter(|it| it.condition != Condition::Unhealthy)
+    fn serving_endpoints(&self) -> impl Iterator<Item = &'a Endpoint> {
+        let services = self.service_specs.iter().flatten();
+        let endpoints = services.flat_map(|service| service.endpoints.values());
+        endpoints.filter(|endpoint| endpoint.condition != EndpointCondition::Unhealthy)
     }
 }
 
-// === impl Advertised ===
+// === impl AnnounceScope ===
 
-impl Advertised<'_> {
-    /// Whether no node whatever may announce it.
-    pub fn is_nowhere(&self) -> bool {
-        matches!(self, Self::By(none) if none.is_empty())
+impl AnnounceScope<'_> {
+    /// Checks whether no L2Advertisement applies, so that no node may announce the VIP.
+    pub fn is_empty(&self) -> bool {
+        matches!(self, Self::SelectedBy(advertisements) if advertisements.is_empty())
     }
 
-    /// The sum of the weights that a node with these labels gets; none where it may not
-    /// announce.
-    pub fn preference(&self, node: &Labels) -> Option<u32> {
-        let Self::By(all) = self else { return Some(0) };
-        let mut admitting = all
+    /// Returns the sum of the preference weights for a node with these labels, or `None` if no
+    /// L2Advertisement selects the node.
+    pub fn node_preference(&self, node_labels: &Labels) -> Option<u32> {
+        let Self::SelectedBy(advertisements) = self else {
+            return Some(0);
+        };
+        let mut matching = advertisements
             .iter()
-            .filter(|it| any_of(&it.node_selectors, node))
+            .filter(|advertisement| {
+                any_selector_matches(&advertisement.node_selectors, node_labels)
+            })
             .peekable();
-        admitting.peek()?;
-        let weights = admitting
-            .flat_map(|it| &it.preferences)
-            .filter(|(_, selector)| selector.matches(node))
+        matching.peek()?;
+        let weights = matching
+            .flat_map(|advertisement| &advertisement.node_preferences)
+            .filter(|(_, selector)| selector.matches(node_labels))
             .map(|&(weight, _)| weight);
         Some(weights.fold(0, u32::saturating_add))
     }
 
-    /// Whether a node with these labels announces it on the interface of this name.
-    pub fn on_interface(&self, node: &Labels, interface: &str) -> bool {
-        let Self::By(all) = self else { return true };
-        let mut admitting = all.iter().filter(|it| any_of(&it.node_selectors, node));
-        admitting.any(|it| it.interfaces.is_empty() || it.interfaces.contains(interface))
+    /// Checks whether a node with these labels may announce the VIP on `interface`.
+    pub fn allows_interface(&self, node_labels: &Labels, interface: &str) -> bool {
+        let Self::SelectedBy(advertisements) = self else {
+            return true;
+        };
+        let mut matching = advertisements.iter().filter(|advertisement| {
+            any_selector_matches(&advertisement.node_selectors, node_labels)
+        });
+        matching.any(|advertisement| {
+            advertisement.interfaces.is_empty() || advertisement.interfaces.contains(interface)
+        })
     }
 }

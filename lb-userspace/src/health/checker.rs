@@ -1,4 +1,4 @@
-//! The tasks that check, one for each endpoint.
+//! Runs the health checks, with one task for each endpoint.
 
 use std::{
     collections::BTreeMap,
@@ -8,163 +8,168 @@ use std::{
     time::Duration,
 };
 
-use lb_model::{Desired, HealthCheck};
+use lb_model::{DesiredState, HealthCheck};
 use tokio::{
     sync::{Semaphore, mpsc},
     task::AbortHandle,
     time::{MissedTickBehavior, interval, sleep},
 };
 
-use super::{Key, probe::probe};
+use super::{EndpointKey, probe::probe_endpoint};
 
-/// Checks under way at a time; further ones wait, and their time-out with them.
-const AT_A_TIME: usize = 256;
-/// Over how long the first checks are spread at most: somebody new should not be taken
-/// for well for long.
-const SPREAD: Duration = Duration::from_millis(500);
-/// What was found and not taken yet.
-const WAITING: usize = 1024;
+/// Maximum number of concurrent health checks. Further checks wait, and their timeout starts only
+/// when they run.
+const MAX_CONCURRENT_CHECKS: usize = 256;
+/// Maximum delay before an endpoint's first check. It is short because a new endpoint counts as
+/// healthy until that check.
+const MAX_INITIAL_DELAY: Duration = Duration::from_millis(500);
+/// Capacity of the channel that carries check results to the agent.
+const RESULT_QUEUE_CAPACITY: usize = 1024;
 
-/// Runs the checks. They end with it.
-pub struct Checker {
-    running: BTreeMap<Key, Running>,
-    found: mpsc::Sender<Observation>,
-    places: Arc<Semaphore>,
-    started: u64,
+/// Owns the health check tasks. Dropping the checker aborts them.
+pub struct HealthChecker {
+    tasks: BTreeMap<EndpointKey, CheckTask>,
+    result_sender: mpsc::Sender<CheckResult>,
+    permits: Arc<Semaphore>,
+    last_task_id: u64,
 }
 
-/// What a check found.
+/// The result of one health check of one endpoint.
 #[derive(Debug)]
-pub struct Observation {
-    /// The endpoint.
-    pub key: Key,
-    /// Why it is not well.
+pub struct CheckResult {
+    /// The endpoint that was checked.
+    pub key: EndpointKey,
+    /// `Ok` if the check passed, otherwise the error message.
     pub outcome: Result<(), String>,
-    /// Which task says so.
-    task: u64,
+    /// The ID of the task that ran the check, used to discard results of replaced tasks.
+    task_id: u64,
 }
 
-struct Running {
+struct CheckTask {
     check: HealthCheck,
-    number: u64,
-    task: AbortHandle,
+    id: u64,
+    abort_handle: AbortHandle,
 }
 
-impl Checker {
-    /// One that checks nobody yet, and where what it finds comes out.
-    pub fn new() -> (Self, mpsc::Receiver<Observation>) {
-        let (found, observations) = mpsc::channel(WAITING);
+impl HealthChecker {
+    /// Creates a checker without any tasks, and the receiver for its results.
+    pub fn new() -> (Self, mpsc::Receiver<CheckResult>) {
+        let (result_sender, results) = mpsc::channel(RESULT_QUEUE_CAPACITY);
         let checker = Self {
-            running: BTreeMap::new(),
-            found,
-            places: Arc::new(Semaphore::new(AT_A_TIME)),
-            started: 0,
+            tasks: BTreeMap::new(),
+            result_sender,
+            permits: Arc::new(Semaphore::new(MAX_CONCURRENT_CHECKS)),
+            last_task_id: 0,
         };
-        (checker, observations)
+        (checker, results)
     }
 
-    /// Checks these endpoints from now on. Those that are checked in the same way
-    /// already go on undisturbed. Needs a running tokio runtime.
-    pub fn follow(&mut self, desired: &Desired) {
-        let mut before = std::mem::take(&mut self.running);
-        for (key, check) in super::wanted(desired) {
-            let running = match before.remove(&key) {
-                Some(running) if running.check == *check => running,
-                other => {
-                    stop(other);
-                    self.start(&key, check)
+    /// Starts and stops tasks to match the health checks in `desired`. Tasks whose check is
+    /// unchanged keep running. Must be called within a tokio runtime.
+    pub fn sync_tasks(&mut self, desired: &DesiredState) {
+        let mut old_tasks = std::mem::take(&mut self.tasks);
+        for (key, check) in super::endpoints_to_check(desired) {
+            let task = match old_tasks.remove(&key) {
+                Some(task) if task.check == *check => task,
+                outdated => {
+                    abort_task(outdated);
+                    self.spawn_task(&key, check)
                 }
             };
-            self.running.insert(key, running);
+            self.tasks.insert(key, task);
         }
-        before.into_values().for_each(|old| stop(Some(old)));
+        old_tasks
+            .into_values()
+            .for_each(|old| abort_task(Some(old)));
     }
 
-    /// How the endpoint is checked, if what was observed still counts.
-    pub fn check(&self, observation: &Observation) -> Option<&HealthCheck> {
-        let running = self.running.get(&observation.key)?;
-        (running.number == observation.task).then_some(&running.check)
+    /// Returns the health check that produced `result`, or `None` if its task has since been
+    /// stopped or replaced.
+    pub fn current_check_for(&self, result: &CheckResult) -> Option<&HealthCheck> {
+        let task = self.tasks.get(&result.key)?;
+        (task.id == result.task_id).then_some(&task.check)
     }
 
-    fn start(&mut self, key: &Key, check: &HealthCheck) -> Running {
-        self.started += 1;
-        let number = self.started;
-        let task = watch(
+    fn spawn_task(&mut self, key: &EndpointKey, check: &HealthCheck) -> CheckTask {
+        self.last_task_id += 1;
+        let id = self.last_task_id;
+        let task = run_check_loop(
             key.clone(),
             check.clone(),
-            number,
-            Arc::clone(&self.places),
-            self.found.clone(),
+            id,
+            Arc::clone(&self.permits),
+            self.result_sender.clone(),
         );
-        Running {
+        CheckTask {
             check: check.clone(),
-            number,
-            task: tokio::spawn(task).abort_handle(),
+            id,
+            abort_handle: tokio::spawn(task).abort_handle(),
         }
     }
 }
 
-impl Drop for Checker {
+impl Drop for HealthChecker {
     fn drop(&mut self) {
-        let running = std::mem::take(&mut self.running);
-        running.into_values().for_each(|old| stop(Some(old)));
+        let tasks = std::mem::take(&mut self.tasks);
+        tasks.into_values().for_each(|old| abort_task(Some(old)));
     }
 }
 
-fn stop(running: Option<Running>) {
-    if let Some(running) = running {
-        running.task.abort();
+fn abort_task(task: Option<CheckTask>) {
+    if let Some(task) = task {
+        task.abort_handle.abort();
     }
 }
 
-/// Checks one endpoint until nobody listens any more.
-async fn watch(
-    key: Key,
+/// Checks one endpoint periodically until the result channel is closed.
+async fn run_check_loop(
+    key: EndpointKey,
     check: HealthCheck,
-    task: u64,
-    places: Arc<Semaphore>,
-    found: mpsc::Sender<Observation>,
+    task_id: u64,
+    permits: Arc<Semaphore>,
+    result_sender: mpsc::Sender<CheckResult>,
 ) {
     let addr: SocketAddr = key.1;
-    sleep(delay(&key, SPREAD.min(check.interval))).await;
+    sleep(initial_delay(&key, MAX_INITIAL_DELAY.min(check.interval))).await;
     let mut ticks = interval(check.interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let Ok(place) = places.acquire().await else {
+        let Ok(permit) = permits.acquire().await else {
             return;
         };
-        let outcome = probe(&check, addr).await;
-        drop(place);
-        let observation = Observation {
+        let outcome = probe_endpoint(&check, addr).await;
+        drop(permit);
+        let result = CheckResult {
             key: key.clone(),
             outcome,
-            task,
+            task_id,
         };
-        if found.send(observation).await.is_err() {
+        if result_sender.send(result).await.is_err() {
             return;
         }
     }
 }
 
-/// A delay below `most` that is each endpoint's own, so that not all begin at once.
-fn delay(key: &Key, most: Duration) -> Duration {
+/// Returns a delay of at most `max`, derived from a hash of the endpoint, so that the checks do not
+/// all start at once.
+fn initial_delay(key: &EndpointKey, max: Duration) -> Duration {
     let mut hasher = DefaultHasher::new();
     key.hash(&mut hasher);
-    let share = f64::from(hasher.finish() as u32) / f64::from(u32::MAX);
-    most.mul_f64(share)
+    let fraction = f64::from(hasher.finish() as u32) / f64::from(u32::MAX);
+    max.mul_f64(fraction)
 }
 
 #[cfg(test)]
 mod tests {
-    use lb_model::{Condition, Endpoint, Service, ServiceName};
+    use lb_model::{Endpoint, EndpointCondition, Service, ServiceName};
 
     use super::*;
 
-    fn desired(ports: &[u16], interval: u64) -> Desired {
+    fn desired_with_checks(ports: &[u16], interval_ms: u64) -> DesiredState {
         let endpoint = Endpoint {
             weight: 1,
-            condition: Condition::Ready,
+            condition: EndpointCondition::Ready,
             node: None,
             name: None,
             hints: None,
@@ -175,68 +180,73 @@ mod tests {
         });
         let service = Service {
             health_check: Some(HealthCheck {
-                interval: Duration::from_millis(interval),
+                interval: Duration::from_millis(interval_ms),
                 ..HealthCheck::default()
             }),
             endpoints: endpoints.collect(),
             ..Service::default()
         };
         let name = ServiceName("-/web:80".to_owned());
-        Desired {
+        DesiredState {
             services: [(name, service)].into(),
-            ..Desired::default()
+            ..DesiredState::default()
         }
     }
 
     #[test]
-    fn what_stays_the_same_is_left_alone_and_what_is_gone_is_not_listened_to() {
+    fn sync_keeps_unchanged_tasks_and_ignores_results_of_removed_endpoints() {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
             .expect("runtime");
         runtime.block_on(async {
-            let (mut checker, mut observations) = Checker::new();
-            checker.follow(&desired(&[1, 2], 20));
-            let number = |checker: &Checker, port| {
-                let mut running = checker.running.iter();
-                let found = running.find(|((_, addr), _)| addr.port() == port);
-                found.map(|(_, running)| running.number)
+            let (mut checker, mut results) = HealthChecker::new();
+            checker.sync_tasks(&desired_with_checks(&[1, 2], 20));
+            let task_id = |checker: &HealthChecker, port| {
+                let mut tasks = checker.tasks.iter();
+                let entry = tasks.find(|((_, addr), _)| addr.port() == port);
+                entry.map(|(_, task)| task.id)
             };
-            let (one, two) = (number(&checker, 1), number(&checker, 2));
-            let first = observations.recv().await.expect("an observation");
+            let (port1_task, port2_task) = (task_id(&checker, 1), task_id(&checker, 2));
+            let first = results.recv().await.expect("an observation");
             assert!(first.outcome.is_err());
-            assert!(checker.check(&first).is_some());
+            assert!(checker.current_check_for(&first).is_some());
 
-            checker.follow(&desired(&[2, 3], 20));
-            assert_eq!(number(&checker, 2), two);
-            assert_eq!(number(&checker, 1), None);
-            let gone = Observation {
+            checker.sync_tasks(&desired_with_checks(&[2, 3], 20));
+            assert_eq!(task_id(&checker, 2), port2_task);
+            assert_eq!(task_id(&checker, 1), None);
+            let stale_result = CheckResult {
                 key: (
                     ServiceName("-/web:80".to_owned()),
                     SocketAddr::from(([127, 0, 0, 1], 1)),
                 ),
                 outcome: Ok(()),
-                task: one.expect("it ran"),
+                task_id: port1_task.expect("it ran"),
             };
-            assert!(checker.check(&gone).is_none());
+            assert!(checker.current_check_for(&stale_result).is_none());
 
-            // Checked otherwise: it begins anew.
-            checker.follow(&desired(&[2], 30));
-            assert_ne!(number(&checker, 2), two);
-            checker.follow(&Desired::default());
-            assert!(checker.running.is_empty());
+            // A changed health check restarts the task.
+            checker.sync_tasks(&desired_with_checks(&[2], 30));
+            assert_ne!(task_id(&checker, 2), port2_task);
+            checker.sync_tasks(&DesiredState::default());
+            assert!(checker.tasks.is_empty());
         });
     }
 
     #[test]
-    fn first_checks_are_spread() {
+    fn initial_delays_are_spread_evenly_across_endpoints() {
         let keys = (1..=100_u16).map(|port| {
             let name = ServiceName("-/web:80".to_owned());
             (name, SocketAddr::from(([10, 0, 0, 1], port)))
         });
-        let delays: Vec<_> = keys.map(|key| delay(&key, SPREAD)).collect();
-        assert!(delays.iter().all(|it| *it <= SPREAD));
-        let early = delays.iter().filter(|it| **it < SPREAD / 2).count();
+        let delays: Vec<_> = keys
+            .map(|key| initial_delay(&key, MAX_INITIAL_DELAY))
+            .collect();
+        assert!(delays.iter().all(|delay| *delay <= MAX_INITIAL_DELAY));
+        let early = delays
+            .iter()
+            .filter(|delay| **delay < MAX_INITIAL_DELAY / 2)
+            .count();
         assert!((30..=70).contains(&early), "{early}");
     }
 }

@@ -1,13 +1,13 @@
-//! Active health checks: asks endpoints whether they live, and counts.
+//! Active health checks of service endpoints.
 //!
-//! [`Checker`] runs a task for each endpoint of a service that wants it; what they find
-//! comes out of one channel. [`Ledger`] counts it, and is the one place that knows who
-//! is healthy. Neither touches the kernel: the agent compiles anew where the ledger
-//! says that somebody's state has changed.
+//! [`HealthChecker`] runs one task for each endpoint of a service that has a health check, and
+//! delivers all results through one channel. [`HealthTracker`] applies the rise and fall thresholds
+//! to the results, and is the only record of which endpoints are healthy. Neither touches the
+//! kernel: the agent recompiles the maps when the tracker reports a state change.
 //!
-//! An unhealthy endpoint takes no new flows; those that it has go on. Where all are
-//! unhealthy clients are refused at once, as HAProxy and keepalived have it: a service
-//! that is down should look so, and a client that can go elsewhere should know.
+//! An unhealthy endpoint gets no new flows, but its existing flows continue. If all endpoints are
+//! unhealthy, clients are refused immediately, as in HAProxy and keepalived. The outage is then
+//! visible, and clients that have an alternative can use it.
 
 mod checker;
 mod probe;
@@ -15,18 +15,20 @@ mod tracker;
 
 use std::net::SocketAddr;
 
-use lb_model::{Condition, Desired, HealthCheck, ServiceName};
+use lb_model::{DesiredState, EndpointCondition, HealthCheck, ServiceName};
 
 pub use self::{
-    checker::{Checker, Observation},
-    tracker::{Ledger, Vitals},
+    checker::{CheckResult, HealthChecker},
+    tracker::{EndpointHealth, HealthTracker},
 };
 
-/// An endpoint of a service.
-pub type Key = (ServiceName, SocketAddr);
+/// Identifies a health-checked endpoint by its service name and its address.
+pub type EndpointKey = (ServiceName, SocketAddr);
 
-/// Every endpoint that is to be checked.
-pub fn wanted(desired: &Desired) -> impl Iterator<Item = (Key, &HealthCheck)> {
+/// Returns every endpoint that has a health check configured, together with that check.
+pub fn endpoints_to_check(
+    desired: &DesiredState,
+) -> impl Iterator<Item = (EndpointKey, &HealthCheck)> {
     desired.services.iter().flat_map(|(name, service)| {
         let endpoints = service.endpoints.keys();
         let check = service.health_check.as_ref();
@@ -38,13 +40,13 @@ pub fn wanted(desired: &Desired) -> impl Iterator<Item = (Key, &HealthCheck)> {
     })
 }
 
-/// Takes new flows from the endpoints that are unhealthy.
-pub fn apply(desired: &mut Desired, ledger: &Ledger) {
-    for (name, addr) in ledger.unhealthy() {
+/// Sets the condition of each unhealthy endpoint in `desired`, so that it gets no new flows.
+pub fn mark_unhealthy_endpoints(desired: &mut DesiredState, tracker: &HealthTracker) {
+    for (name, addr) in tracker.unhealthy_endpoints() {
         if let Some(service) = desired.services.get_mut(name)
             && let Some(endpoint) = service.endpoints.get_mut(addr)
         {
-            endpoint.condition = Condition::Unhealthy;
+            endpoint.condition = EndpointCondition::Unhealthy;
         }
     }
 }

@@ -1,4 +1,4 @@
-//! One question to one endpoint.
+//! Runs a single TCP or HTTP health check against one endpoint.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -9,33 +9,36 @@ use tokio::{net::TcpStream, time::timeout};
 
 const USER_AGENT: &str = concat!("naru/", env!("CARGO_PKG_VERSION"));
 
-/// Asks once; why not, where the endpoint is not as it should be.
-pub(super) async fn probe(check: &HealthCheck, endpoint: SocketAddr) -> Result<(), String> {
+/// Checks an endpoint once. Returns an error message if the check fails or times out.
+pub(super) async fn probe_endpoint(
+    check: &HealthCheck,
+    endpoint: SocketAddr,
+) -> Result<(), String> {
     let mut target = endpoint;
     if let Some(port) = check.port {
         target.set_port(port);
     }
-    let answer = async {
+    let attempt = async {
         let stream = TcpStream::connect(target)
             .await
             .map_err(|error| format!("connecting to {target}: {error}"))?;
         match &check.probe {
             HealthProbe::Tcp => Ok(()),
-            HealthProbe::Http { path } => get(stream, target, path).await,
+            HealthProbe::Http { path } => check_http(stream, target, path).await,
         }
     };
-    match timeout(check.timeout, answer).await {
-        Ok(answer) => answer,
+    match timeout(check.timeout, attempt).await {
+        Ok(result) => result,
         Err(_) => Err(format!(
             "no answer from {target} within {}",
-            text(check.timeout)
+            format_duration(check.timeout)
         )),
     }
 }
 
-/// GET, and nothing of the answer but its status.
-async fn get(stream: TcpStream, target: SocketAddr, path: &str) -> Result<(), String> {
-    let failed = |error: hyper::Error| format!("HTTP with {target}: {error}");
+/// Sends an HTTP GET request and checks only the response status. 2xx and 3xx pass.
+async fn check_http(stream: TcpStream, target: SocketAddr, path: &str) -> Result<(), String> {
+    let http_error = |error: hyper::Error| format!("HTTP with {target}: {error}");
     let request = Request::get(path)
         .header(header::HOST, target.to_string())
         .header(header::USER_AGENT, USER_AGENT)
@@ -44,27 +47,28 @@ async fn get(stream: TcpStream, target: SocketAddr, path: &str) -> Result<(), St
         .map_err(|error| format!("HTTP with {target}: {error}"))?;
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
         .await
-        .map_err(failed)?;
-    let mut answer = std::pin::pin!(sender.send_request(request));
-    // The connection does the work for as long as it is asked to; it ends with us.
+        .map_err(http_error)?;
+    let mut pending_response = std::pin::pin!(sender.send_request(request));
+    // The connection future must be polled to drive the request. It is dropped when this function
+    // returns.
     let response = tokio::select! {
-        response = &mut answer => response,
-        _ = connection => answer.await,
+        response = &mut pending_response => response,
+        _ = connection => pending_response.await,
     };
-    match response.map_err(failed)?.status() {
+    match response.map_err(http_error)?.status() {
         status if status.is_success() || status.is_redirection() => Ok(()),
-        status => Err(format!("{target} answers {}", said(status))),
+        status => Err(format!("{target} answers {}", format_status(status))),
     }
 }
 
-fn said(status: StatusCode) -> String {
+fn format_status(status: StatusCode) -> String {
     match status.canonical_reason() {
         Some(reason) => format!("{} {reason}", status.as_u16()),
         None => status.as_u16().to_string(),
     }
 }
 
-fn text(duration: Duration) -> String {
+fn format_duration(duration: Duration) -> String {
     format!("{duration:?}")
 }
 
@@ -79,27 +83,31 @@ mod tests {
 
     use super::*;
 
-    /// A server that answers each connection with these bytes, where there are any.
-    async fn server(answer: Option<&'static str>) -> SocketAddr {
+    /// Starts a server that sends `response` on each connection, or stays silent if it is `None`.
+    /// Returns its address.
+    async fn start_server(response: Option<&'static str>) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("listener");
         let address = listener.local_addr().expect("address");
         tokio::spawn(async move {
-            let mut open = Vec::new();
+            let mut open_streams = Vec::new();
             while let Ok((mut stream, _)) = listener.accept().await {
-                if let Some(answer) = answer {
+                if let Some(response) = response {
                     let mut request = [0; 1024];
                     let length = stream.read(&mut request).await.expect("a request");
                     let request = String::from_utf8_lossy(&request[..length]).into_owned();
                     assert!(request.starts_with("GET /up?x=1 HTTP/1.1\r\n"), "{request}");
-                    stream.write_all(answer.as_bytes()).await.expect("written");
+                    stream
+                        .write_all(response.as_bytes())
+                        .await
+                        .expect("written");
                 }
-                open.push(stream);
+                open_streams.push(stream);
             }
         });
         address
     }
 
-    fn http() -> HealthCheck {
+    fn http_check() -> HealthCheck {
         HealthCheck {
             probe: HealthProbe::Http {
                 path: "/up?x=1".to_owned(),
@@ -109,7 +117,7 @@ mod tests {
         }
     }
 
-    fn run<T>(future: impl Future<Output = T>) -> T {
+    fn block_on<T>(future: impl Future<Output = T>) -> T {
         tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
@@ -118,9 +126,9 @@ mod tests {
     }
 
     #[test]
-    fn a_status_of_two_or_three_hundred_is_good_and_nothing_else() {
-        run(async {
-            for (answer, good) in [
+    fn http_check_passes_only_on_a_2xx_or_3xx_status() {
+        block_on(async {
+            for (response, should_pass) in [
                 ("HTTP/1.1 200 OK\r\nContent-Length: 100000\r\n\r\n", true),
                 ("HTTP/1.1 204 No Content\r\n\r\n", true),
                 ("HTTP/1.0 301 Moved\r\nLocation: /\r\n\r\n", true),
@@ -129,11 +137,12 @@ mod tests {
                 ("SSH-2.0-OpenSSH_9.2\r\n", false),
                 ("HTTP/1.1 200", false),
             ] {
-                let outcome = probe(&http(), server(Some(answer)).await).await;
-                assert_eq!(outcome.is_ok(), good, "{answer:?}: {outcome:?}");
+                let outcome =
+                    probe_endpoint(&http_check(), start_server(Some(response)).await).await;
+                assert_eq!(outcome.is_ok(), should_pass, "{response:?}: {outcome:?}");
             }
             let down = "HTTP/1.1 503 Down\r\nContent-Length: 0\r\n\r\n";
-            let error = probe(&http(), server(Some(down)).await).await;
+            let error = probe_endpoint(&http_check(), start_server(Some(down)).await).await;
             let error = error.expect_err("down");
             assert!(
                 error.ends_with(" answers 503 Service Unavailable"),
@@ -143,26 +152,31 @@ mod tests {
     }
 
     #[test]
-    fn who_says_nothing_has_as_long_as_was_agreed() {
-        run(async {
-            let silent = server(None).await;
-            let began = Instant::now();
-            let error = probe(&http(), silent).await.expect_err("silent");
+    fn silent_server_times_out_the_http_check_but_passes_the_tcp_check() {
+        block_on(async {
+            let silent = start_server(None).await;
+            let start = Instant::now();
+            let error = probe_endpoint(&http_check(), silent)
+                .await
+                .expect_err("silent");
             assert!(error.ends_with("within 300ms"), "{error}");
-            let took = began.elapsed();
+            let took = start.elapsed();
             assert!(took >= Duration::from_millis(300), "{took:?}");
             assert!(took < Duration::from_millis(1500), "{took:?}");
-            // Who only has to accept is well.
-            assert_eq!(probe(&HealthCheck::default(), silent).await, Ok(()));
-            // Nobody at all, and another port than the endpoint's.
-            let elsewhere = HealthCheck {
+            // A TCP check passes as soon as the connection is accepted.
+            assert_eq!(
+                probe_endpoint(&HealthCheck::default(), silent).await,
+                Ok(())
+            );
+            // A closed port fails the check, unless the check overrides the port.
+            let port_override = HealthCheck {
                 port: Some(silent.port()),
                 ..HealthCheck::default()
             };
-            let nobody = SocketAddr::from(([127, 0, 0, 1], 1));
-            assert_eq!(probe(&elsewhere, nobody).await, Ok(()));
-            let error = probe(&HealthCheck::default(), nobody).await;
-            let error = error.expect_err("nobody");
+            let closed_port = SocketAddr::from(([127, 0, 0, 1], 1));
+            assert_eq!(probe_endpoint(&port_override, closed_port).await, Ok(()));
+            let error = probe_endpoint(&HealthCheck::default(), closed_port).await;
+            let error = error.expect_err("the port is closed");
             assert!(error.contains("refused"), "{error}");
         });
     }

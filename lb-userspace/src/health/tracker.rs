@@ -1,120 +1,127 @@
-//! Who is healthy: counts what the checks find. No I/O; the time is passed in.
+//! Tracks endpoint health by applying rise and fall thresholds to check results. Does no I/O; the
+//! caller passes the time in.
 
 use std::{collections::BTreeMap, time::Instant};
 
-use lb_model::{Desired, HealthCheck};
+use lb_model::{DesiredState, HealthCheck};
 
-use super::Key;
+use super::EndpointKey;
 
-/// The state of every endpoint that is checked.
+/// The health state of every endpoint that has a health check.
 #[derive(Clone, Debug, Default)]
-pub struct Ledger {
-    entries: BTreeMap<Key, Vitals>,
+pub struct HealthTracker {
+    endpoints: BTreeMap<EndpointKey, EndpointHealth>,
 }
 
-/// The state of one endpoint.
+/// The health state of one endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Vitals {
-    /// Whether it takes new flows. One that nothing is known of does, until its first
-    /// check fails.
+pub struct EndpointHealth {
+    /// Whether the endpoint gets new flows. An endpoint counts as healthy until its first check
+    /// fails.
     pub healthy: bool,
-    /// Whether it was ever checked, by this agent or the one before it.
-    pub proven: bool,
-    /// Since when.
-    pub since: Instant,
-    /// Why the last check failed; none where it succeeded.
-    pub error: Option<String>,
-    /// Checks in a row that speak against the state.
-    against: u32,
+    /// Whether the endpoint has been checked at least once, by this agent or before a restart.
+    pub checked: bool,
+    /// The time at which the endpoint entered its current state.
+    pub changed_at: Instant,
+    /// The error of the last check. `None` if the check passed.
+    pub last_error: Option<String>,
+    /// Number of consecutive check results that contradict the current state.
+    contrary_results: u32,
 }
 
-// === impl Ledger ===
+// === impl HealthTracker ===
 
-impl Ledger {
-    /// Keeps an entry for each of the endpoints that `desired` wants checked, and for no
-    /// other. `remembered` is what an earlier agent knew of those that are new.
-    pub fn follow(
+impl HealthTracker {
+    /// Adds and removes entries to match the health-checked endpoints in `desired`. `saved_health`
+    /// returns the state that a previous agent saved for a newly added endpoint.
+    pub fn sync_endpoints(
         &mut self,
-        desired: &Desired,
-        remembered: impl Fn(&Key) -> Option<bool>,
+        desired: &DesiredState,
+        saved_health: impl Fn(&EndpointKey) -> Option<bool>,
         now: Instant,
     ) {
-        let mut before = std::mem::take(&mut self.entries);
-        for (key, _) in super::wanted(desired) {
-            let vitals = before
+        let mut old_endpoints = std::mem::take(&mut self.endpoints);
+        for (key, _) in super::endpoints_to_check(desired) {
+            let health = old_endpoints
                 .remove(&key)
-                .unwrap_or_else(|| Vitals::new(remembered(&key), now));
-            self.entries.insert(key, vitals);
+                .unwrap_or_else(|| EndpointHealth::new(saved_health(&key), now));
+            self.endpoints.insert(key, health);
         }
     }
 
-    /// Counts the outcome of a check. True where the endpoint's state is another now, or
-    /// is known for the first time.
-    pub fn note(
+    /// Records the result of a check. Returns true if the endpoint's state changed or this was its
+    /// first check.
+    pub fn record_result(
         &mut self,
-        key: &Key,
+        key: &EndpointKey,
         check: &HealthCheck,
         outcome: Result<(), String>,
         now: Instant,
     ) -> bool {
-        let vitals = self.entries.get_mut(key);
-        vitals.is_some_and(|vitals| vitals.note(check, outcome, now))
+        let health = self.endpoints.get_mut(key);
+        health.is_some_and(|health| health.record_result(check, outcome, now))
     }
 
-    /// The endpoints that take no new flows.
-    pub fn unhealthy(&self) -> impl Iterator<Item = &Key> {
-        let all = self.entries.iter();
-        all.filter(|(_, vitals)| !vitals.healthy)
+    /// Returns the endpoints that are currently unhealthy.
+    pub fn unhealthy_endpoints(&self) -> impl Iterator<Item = &EndpointKey> {
+        let endpoints = self.endpoints.iter();
+        endpoints
+            .filter(|(_, health)| !health.healthy)
             .map(|(key, _)| key)
     }
 
-    /// Every endpoint that was checked, and whether it is healthy.
-    pub fn proven(&self) -> impl Iterator<Item = (&Key, bool)> {
-        let all = self.entries.iter().filter(|(_, vitals)| vitals.proven);
-        all.map(|(key, vitals)| (key, vitals.healthy))
+    /// Returns every endpoint that has been checked at least once, and whether it is healthy.
+    pub fn checked_endpoints(&self) -> impl Iterator<Item = (&EndpointKey, bool)> {
+        let endpoints = self.endpoints.iter().filter(|(_, health)| health.checked);
+        endpoints.map(|(key, health)| (key, health.healthy))
     }
 
-    /// The state of an endpoint; none where it is not checked.
-    pub fn get(&self, key: &Key) -> Option<&Vitals> {
-        self.entries.get(key)
+    /// Returns the health state of an endpoint, or `None` if it has no health check.
+    pub fn get(&self, key: &EndpointKey) -> Option<&EndpointHealth> {
+        self.endpoints.get(key)
     }
 }
 
-// === impl Vitals ===
+// === impl EndpointHealth ===
 
-impl Vitals {
-    fn new(remembered: Option<bool>, now: Instant) -> Self {
+impl EndpointHealth {
+    fn new(saved_health: Option<bool>, now: Instant) -> Self {
         Self {
-            healthy: remembered.unwrap_or(true),
-            proven: remembered.is_some(),
-            since: now,
-            error: None,
-            against: 0,
+            healthy: saved_health.unwrap_or(true),
+            checked: saved_health.is_some(),
+            changed_at: now,
+            last_error: None,
+            contrary_results: 0,
         }
     }
 
-    fn note(&mut self, check: &HealthCheck, outcome: Result<(), String>, now: Instant) -> bool {
-        let good = outcome.is_ok();
-        self.error = outcome.err();
-        let first = !std::mem::replace(&mut self.proven, true);
-        if good == self.healthy {
-            self.against = 0;
-            return first;
+    fn record_result(
+        &mut self,
+        check: &HealthCheck,
+        outcome: Result<(), String>,
+        now: Instant,
+    ) -> bool {
+        let passed = outcome.is_ok();
+        self.last_error = outcome.err();
+        let is_first_check = !std::mem::replace(&mut self.checked, true);
+        if passed == self.healthy {
+            self.contrary_results = 0;
+            return is_first_check;
         }
-        self.against = self.against.saturating_add(1);
-        // Nothing speaks for one that was never seen to live.
-        let enough = match self.healthy {
-            true if first => 1,
+        self.contrary_results = self.contrary_results.saturating_add(1);
+        // An endpoint that has never passed a check becomes unhealthy on its first failure.
+        let threshold = match self.healthy {
+            true if is_first_check => 1,
             true => check.fall,
             false => check.rise,
         };
-        if self.against < enough {
-            return first;
+        if self.contrary_results < threshold {
+            return is_first_check;
         }
         *self = Self {
-            healthy: good,
-            since: now,
-            against: 0,
+            healthy: passed,
+            changed_at: now,
+            contrary_results: 0,
             ..self.clone()
         };
         true
@@ -127,7 +134,7 @@ mod tests {
 
     use super::*;
 
-    fn check(rise: u32, fall: u32) -> HealthCheck {
+    fn check_with_thresholds(rise: u32, fall: u32) -> HealthCheck {
         HealthCheck {
             rise,
             fall,
@@ -135,50 +142,51 @@ mod tests {
         }
     }
 
-    fn outcome(good: bool) -> Result<(), String> {
-        good.then_some(()).ok_or_else(|| "refused".to_owned())
+    fn check_outcome(passed: bool) -> Result<(), String> {
+        passed.then_some(()).ok_or_else(|| "refused".to_owned())
     }
 
-    /// The states after each outcome, `+` healthy.
-    fn states(remembered: Option<bool>, check: &HealthCheck, outcomes: &str) -> String {
-        let mut vitals = Vitals::new(remembered, Instant::now());
+    /// Returns the health state after each check result. In both strings, `+` means passed or
+    /// healthy, and `-` failed or unhealthy.
+    fn states_after(saved_health: Option<bool>, check: &HealthCheck, outcomes: &str) -> String {
+        let mut health = EndpointHealth::new(saved_health, Instant::now());
         let mut states = String::new();
         for letter in outcomes.chars() {
-            vitals.note(check, outcome(letter == '+'), Instant::now());
-            states.push(if vitals.healthy { '+' } else { '-' });
+            health.record_result(check, check_outcome(letter == '+'), Instant::now());
+            states.push(if health.healthy { '+' } else { '-' });
         }
         states
     }
 
     #[test]
-    fn it_falls_and_rises_after_so_many_in_a_row() {
-        let check = check(2, 3);
-        assert_eq!(states(Some(true), &check, "--+---++"), "+++++--+");
-        assert_eq!(states(Some(true), &check, "---+-+++-"), "++----+++");
-        assert_eq!(states(Some(false), &check, "+-+++"), "---++");
-        // The first look at somebody new decides at once.
-        assert_eq!(states(None, &check, "-+++"), "--++");
-        assert_eq!(states(None, &check, "+---"), "+++-");
+    fn health_changes_after_rise_or_fall_consecutive_results() {
+        let check = check_with_thresholds(2, 3);
+        assert_eq!(states_after(Some(true), &check, "--+---++"), "+++++--+");
+        assert_eq!(states_after(Some(true), &check, "---+-+++-"), "++----+++");
+        assert_eq!(states_after(Some(false), &check, "+-+++"), "---++");
+        // The first check of a new endpoint sets its state immediately.
+        assert_eq!(states_after(None, &check, "-+++"), "--++");
+        assert_eq!(states_after(None, &check, "+---"), "+++-");
     }
 
     proptest! {
         #[test]
-        fn a_state_changes_exactly_when_a_run_against_it_is_complete(
+        fn health_changes_exactly_when_consecutive_contrary_results_reach_the_threshold(
             rise in 1_u32..5,
             fall in 1_u32..5,
             outcomes in prop::collection::vec(any::<bool>(), 1..60),
         ) {
-            let check = check(rise, fall);
-            let mut vitals = Vitals::new(Some(true), Instant::now());
+            let check = check_with_thresholds(rise, fall);
+            let mut health = EndpointHealth::new(Some(true), Instant::now());
             let mut last_change = 0;
-            for (i, &good) in outcomes.iter().enumerate() {
-                let before = vitals.healthy;
-                let changed = vitals.note(&check, outcome(good), Instant::now());
-                prop_assert_eq!(changed, before != vitals.healthy);
-                prop_assert_eq!(vitals.error.is_none(), good);
+            for (i, &passed) in outcomes.iter().enumerate() {
+                let before = health.healthy;
+                let changed = health.record_result(&check, check_outcome(passed), Instant::now());
+                prop_assert_eq!(changed, before != health.healthy);
+                prop_assert_eq!(health.last_error.is_none(), passed);
                 let needed = if before { fall } else { rise } as usize;
                 let run = outcomes[last_change..=i].iter().rev();
-                let run = run.take_while(|&&other| other != before).count();
+                let run = run.take_while(|&&result| result != before).count();
                 prop_assert_eq!(changed, run >= needed);
                 if changed {
                     last_change = i + 1;

@@ -11,59 +11,68 @@ use kube::{
     api::{Patch, PatchParams},
 };
 use lb_source::{
-    cluster::{Cluster, causes},
+    cluster::{KubeSource, format_kube_error},
     metallb::crd,
 };
 use tokio::time::sleep;
 
-const RETRY: Duration = Duration::from_secs(2);
-const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+const LAST_APPLIED_ANNOTATION: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
-/// Creates the missing definitions and updates Naru's own. Retries until that has succeeded.
-pub(crate) async fn install(cluster: Cluster) -> anyhow::Result<()> {
+/// Creates the missing CustomResourceDefinitions and updates those that Naru installed. Retries
+/// until all have succeeded.
+pub(crate) async fn install(cluster: KubeSource) -> anyhow::Result<()> {
     let api = Api::<Crd>::all(cluster.client().await?);
     let mut reported = None;
-    // The pools' definition comes last, because its arrival makes agents retry all other kinds.
-    for wanted in crd::definitions()?.iter().rev() {
-        while let Err(error) = install_one(&api, wanted).await {
-            let error = causes(&error);
+    // Install IPAddressPool last, because its appearance makes agents retry their watches of all
+    // other kinds.
+    for desired in crd::definitions()?.iter().rev() {
+        while let Err(error) = install_definition(&api, desired).await {
+            let error = format_kube_error(&error);
             if reported.as_ref() != Some(&error) {
                 tracing::warn!(
                     "CustomResourceDefinition {}: {error}; trying again; if the right is missing, \
                      apply deploy/controller-rbac.yaml",
-                    wanted.name_any()
+                    desired.name_any()
                 );
             }
             reported = Some(error);
-            sleep(RETRY).await;
+            sleep(RETRY_INTERVAL).await;
         }
     }
     Ok(())
 }
 
-async fn install_one(api: &Api<Crd>, wanted: &Crd) -> kube::Result<()> {
-    let name = wanted.name_any();
-    let mut wanted = wanted.clone();
+async fn install_definition(api: &Api<Crd>, desired: &Crd) -> kube::Result<()> {
+    let name = desired.name_any();
+    let mut desired = desired.clone();
     match api.get_opt(&name).await? {
-        Some(present) if !is_own(&present) || present.spec.versions == wanted.spec.versions => {
+        Some(existing)
+            if !is_installed_by_naru(&existing)
+                || existing.spec.versions == desired.spec.versions =>
+        {
             return Ok(());
         }
-        Some(present) => wanted.metadata.resource_version = present.metadata.resource_version,
+        Some(existing) => desired.metadata.resource_version = existing.metadata.resource_version,
         None => {}
     }
     // Unlike a POST, server-side apply lets RBAC restrict the creation to these names.
     let params = PatchParams::apply("naru-controller").force();
-    api.patch(&name, &params, &Patch::Apply(wanted)).await?;
+    api.patch(&name, &params, &Patch::Apply(desired)).await?;
     tracing::info!("installed CustomResourceDefinition {name}");
     Ok(())
 }
 
-/// Recognizes a definition that the controller or `kubectl apply` of `naru crds` has installed.
-/// Helm and other tools add labels. MetalLB's have annotations and describe `apiVersion`.
-fn is_own(present: &Crd) -> bool {
-    let unmarked =
-        present.labels().is_empty() && present.annotations().keys().all(|key| key == LAST_APPLIED);
-    let [version] = present.spec.versions.as_slice() else {
+/// Returns whether the CRD was installed by Naru's controller or by `kubectl apply` of `naru crds`.
+/// Helm and other tools add labels, and MetalLB's CRDs have annotations and a description for
+/// `apiVersion`.
+fn is_installed_by_naru(existing: &Crd) -> bool {
+    let unmarked = existing.labels().is_empty()
+        && existing
+            .annotations()
+            .keys()
+            .all(|key| key == LAST_APPLIED_ANNOTATION);
+    let [version] = existing.spec.versions.as_slice() else {
         return false;
     };
     let schema = version.schema.as_ref();

@@ -6,7 +6,7 @@ pub(crate) mod removal;
 
 use std::{fmt, str::FromStr};
 
-/// A namespaced object, written `NAMESPACE/NAME`.
+/// The name of a namespaced Kubernetes object, parsed from `NAMESPACE/NAME`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ObjectName {
     namespace: String,
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_kubernetes_names_are_accepted() {
+    fn object_name_accepts_only_a_valid_namespace_and_name() {
         let name: ObjectName = "naru-system/naru.1".parse().unwrap();
         assert_eq!(name.to_string(), "naru-system/naru.1");
         for text in ["naru", "/a", "a/", "a/b/c", "a/..", "a/b,c=d"] {

@@ -1,9 +1,10 @@
-//! Tells the removal of Naru from a restart, so that only a removal detaches the programs.
+//! Distinguishes an uninstall of Naru from an agent restart, so that only an uninstall detaches the
+//! BPF programs.
 //!
-//! The agent's service account and roles are deleted together with its DaemonSet, so a request at
-//! SIGTERM is usually refused. A refusal proves nothing: a force-deleted pod gets the same one. But
-//! the API server authorizes a watch only when it begins, so an open watch still reports the
-//! deletion. The watches overlap in time, which leaves no gap when one of them expires.
+//! The agent's service account and roles are deleted together with its DaemonSet, so an API request
+//! at SIGTERM is usually rejected. That proves nothing, because a force-deleted pod is rejected in
+//! the same way. But the API server authorizes a watch only when it starts, so an open watch still
+//! reports the deletion. The watches overlap in time, which leaves no gap when one of them expires.
 
 use std::{fmt::Debug, fs, path::Path, pin::pin, time::Duration};
 
@@ -15,7 +16,7 @@ use kube::{
     api::{ListParams, WatchEvent, WatchParams},
 };
 use lb_node::datapath;
-use lb_source::cluster::{Cluster, causes};
+use lb_source::cluster::{KubeSource, format_kube_error};
 use serde::de::DeserializeOwned;
 use tokio::{
     sync::watch,
@@ -24,84 +25,99 @@ use tokio::{
 
 use super::{ObjectName, gossip_key};
 
-/// Lifetime of a watch, in seconds.
-const WATCH_SECONDS: u32 = 280;
-/// Interval at which a further watch is opened.
-const RENEWAL: Duration = Duration::from_secs(130);
-/// Pause before a watch is opened after a failure.
-const RETRY: Duration = Duration::from_secs(2);
-/// Time limit of each step at exit.
-const AT_EXIT: Duration = Duration::from_secs(2);
+/// The server-side timeout of each watch, in seconds.
+const WATCH_TIMEOUT_SECS: u32 = 280;
+/// The interval at which a new, overlapping watch is opened.
+const WATCH_RENEWAL_INTERVAL: Duration = Duration::from_secs(130);
+/// The delay before a watch is reopened after a failure.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// The timeout of each step of the uninstall check when the agent exits.
+const EXIT_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The last known state of a watched object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Presence {
-    /// The object has not been seen, so its absence may be a wrong name.
+    /// The object has never been observed, so its absence may only mean that the configured name is
+    /// wrong.
     Unseen,
     Present,
-    /// The object is gone, or has a deletion timestamp.
+    /// The object no longer exists, or has a deletion timestamp.
     Deleted,
 }
 
-/// Watches the agent's DaemonSet, and its namespace: deleting a namespace ends the pods first.
-pub(crate) struct Removal {
-    name: ObjectName,
+/// Detects an uninstall by watching the agent's DaemonSet and its namespace. The namespace matters
+/// because deleting it terminates the pods before the DaemonSet is deleted.
+pub(crate) struct UninstallWatcher {
+    daemon_set_name: ObjectName,
     daemon_sets: Api<DaemonSet>,
-    daemon_set: watch::Receiver<Presence>,
-    namespace: watch::Receiver<Presence>,
+    daemon_set_presence: watch::Receiver<Presence>,
+    namespace_presence: watch::Receiver<Presence>,
 }
 
-impl Removal {
-    pub(crate) async fn watch(cluster: &Cluster, name: ObjectName) -> anyhow::Result<Self> {
+impl UninstallWatcher {
+    pub(crate) async fn start(cluster: &KubeSource, name: ObjectName) -> anyhow::Result<Self> {
         let client = cluster.client_for_idle_watches().await?;
         let daemon_sets = Api::namespaced(client.clone(), &name.namespace);
         Ok(Self {
-            daemon_set: spawn_watches(daemon_sets.clone(), name.name.clone()),
-            namespace: spawn_watches(Api::<Namespace>::all(client), name.namespace.clone()),
+            daemon_set_presence: spawn_watches(daemon_sets.clone(), name.name.clone()),
+            namespace_presence: spawn_watches(
+                Api::<Namespace>::all(client),
+                name.namespace.clone(),
+            ),
             daemon_sets,
-            name,
+            daemon_set_name: name,
         })
     }
 
-    /// Detaches the programs if Naru is being removed. Call it after the agent has stopped.
-    pub(crate) async fn finish(mut self, pin_dir: &Path, run_dir: &Path) -> anyhow::Result<()> {
-        if !self.is_removed().await {
+    /// Detaches the BPF programs and deletes the gossip key file if Naru is being uninstalled. Call
+    /// this after the agent has stopped.
+    pub(crate) async fn clean_up_if_uninstalled(
+        mut self,
+        pin_dir: &Path,
+        run_dir: &Path,
+    ) -> anyhow::Result<()> {
+        if !self.is_uninstalled().await {
             return Ok(());
         }
-        let name = self.name;
+        let name = self.daemon_set_name;
         datapath::detach(pin_dir).with_context(|| {
             format!("DaemonSet {name} was deleted, but the programs stay; run `naru detach`")
         })?;
         tracing::info!("DaemonSet {name} was deleted; removed the programs from the kernel");
-        let key = run_dir.join(gossip_key::FILE);
+        let key = run_dir.join(gossip_key::KEY_FILE);
         if key.exists() {
             fs::remove_file(&key).with_context(|| format!("removing {}", key.display()))?;
         }
         Ok(())
     }
 
-    async fn is_removed(&mut self) -> bool {
+    async fn is_uninstalled(&mut self) -> bool {
         let is_deleted = |presence: &Presence| *presence == Presence::Deleted;
-        if is_deleted(&self.namespace.borrow()) {
+        if is_deleted(&self.namespace_presence.borrow()) {
             return true;
         }
-        let params = ListParams::default().fields(&format!("metadata.name={}", self.name.name));
-        match timeout(AT_EXIT, self.daemon_sets.list_metadata(&params)).await {
+        let params =
+            ListParams::default().fields(&format!("metadata.name={}", self.daemon_set_name.name));
+        match timeout(EXIT_CHECK_TIMEOUT, self.daemon_sets.list_metadata(&params)).await {
             Ok(Ok(list)) => {
-                let last = *self.daemon_set.borrow();
-                is_deleted(&presence(list.items.first(), last))
+                let last = *self.daemon_set_presence.borrow();
+                is_deleted(&next_presence(list.items.first(), last))
             }
-            // The event may still be on its way.
+            // The request was rejected, but an open watch may be about to deliver the deletion.
             Ok(Err(kube::Error::Api(_))) => {
-                let deleted = timeout(AT_EXIT / 2, self.daemon_set.wait_for(is_deleted)).await;
+                let deleted = timeout(
+                    EXIT_CHECK_TIMEOUT / 2,
+                    self.daemon_set_presence.wait_for(is_deleted),
+                )
+                .await;
                 deleted.is_ok_and(|seen| seen.is_ok())
             }
-            _ => is_deleted(&self.daemon_set.borrow()),
+            _ => is_deleted(&self.daemon_set_presence.borrow()),
         }
     }
 }
 
-fn presence(object: Option<&impl Resource>, last: Presence) -> Presence {
+fn next_presence(object: Option<&impl Resource>, last: Presence) -> Presence {
     match object {
         Some(object) if object.meta().deletion_timestamp.is_none() => Presence::Present,
         None if last == Presence::Unseen => Presence::Unseen,
@@ -109,7 +125,7 @@ fn presence(object: Option<&impl Resource>, last: Presence) -> Presence {
     }
 }
 
-/// Follows one object with overlapping watches.
+/// Spawns a task that tracks whether one object exists, using overlapping watches.
 fn spawn_watches<K>(api: Api<K>, name: String) -> watch::Receiver<Presence>
 where
     K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static,
@@ -118,7 +134,7 @@ where
     tokio::spawn(async move {
         let fields = format!("metadata.name={name}");
         let update = |object: Option<&_>| {
-            sender.send_modify(|last| *last = presence(object, *last));
+            sender.send_modify(|last| *last = next_presence(object, *last));
         };
         let open = || async {
             let params = ListParams::default().fields(&fields);
@@ -126,10 +142,12 @@ where
             update(list.items.first());
             let params = WatchParams::default().fields(&fields);
             let version = list.metadata.resource_version.unwrap_or_default();
-            let params = params.timeout(WATCH_SECONDS);
+            let params = params.timeout(WATCH_TIMEOUT_SECS);
             let events = api.watch_metadata(&params, &version).await?;
             // The client has no read timeout, so a dead connection needs this limit.
-            let expiry = tokio::time::sleep(Duration::from_secs(WATCH_SECONDS.into()) + AT_EXIT);
+            let expiry = tokio::time::sleep(
+                Duration::from_secs(WATCH_TIMEOUT_SECS.into()) + EXIT_CHECK_TIMEOUT,
+            );
             Ok::<_, kube::Error>(events.take_until(expiry).boxed())
         };
         let mut watches = SelectAll::new();
@@ -138,9 +156,9 @@ where
         loop {
             let mut opening = pin!(async move {
                 sleep_until(next_open).await;
-                timeout(RENEWAL / 4, open()).await
+                timeout(WATCH_RENEWAL_INTERVAL / 4, open()).await
             });
-            // Events are read while the next watch is awaited.
+            // Keep reading events from the open watches while the next watch is pending.
             let opened = loop {
                 tokio::select! {
                     opened = &mut opening => break Some(opened),
@@ -154,18 +172,18 @@ where
                     },
                 }
             };
-            next_open = Instant::now() + RETRY;
+            next_open = Instant::now() + RETRY_INTERVAL;
             match opened {
                 Some(Ok(Ok(events))) => {
                     watches.push(events);
-                    next_open = Instant::now() + RENEWAL;
+                    next_open = Instant::now() + WATCH_RENEWAL_INTERVAL;
                     warned = false;
                 }
                 Some(Ok(Err(error))) if !std::mem::replace(&mut warned, true) => tracing::warn!(
                     "cannot watch {} {name}: {}; until that works, removing Naru may leave its \
                      programs on this node",
                     K::kind(&()),
-                    causes(&error)
+                    format_kube_error(&error)
                 ),
                 _ => {}
             }

@@ -1,4 +1,4 @@
-//! Which addresses a balancer may have, and which one it gets.
+//! Checks which addresses a Service may use, and selects free addresses from the pools.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,357 +7,408 @@ use std::{
 
 use kube_core::SelectorExt;
 use lb_common::Family;
-use lb_model::{AddressRange, Balancer, BalancerName, Desired, Pool, ServiceAllocation};
+use lb_model::{
+    AddressRange, AddressRequest, DesiredState, LoadBalancerName, Pool, ServiceAllocation,
+};
 
-use super::{Refusal, dhcp, in_use::Holdings};
+use super::{AllocationError, dhcp, in_use::AddressesInUse};
 
-/// What was found: addresses and the pool that they are of.
-pub(super) type Choice = (BTreeSet<IpAddr>, String);
+/// The addresses selected for a Service, and the name of their pool.
+pub(super) type SelectedAddresses = (BTreeSet<IpAddr>, String);
 
-/// What a balancer takes that does not say of which families it is.
-const EITHER: [Family; 2] = [Family::V4, Family::V6];
+/// The address families to try, in order, for a Service that specifies none.
+const DEFAULT_FAMILIES: [Family; 2] = [Family::V4, Family::V6];
 
-/// Chooses addresses for balancers.
-pub(super) struct Chooser<'a> {
-    desired: &'a Desired,
-    /// Up to where each range is known to be used up for who shares with nobody.
-    used_up: BTreeMap<AddressRange, IpAddr>,
+/// Selects pool addresses for Services, and validates the addresses that they have or request.
+pub(super) struct AddressSelector<'a> {
+    desired: &'a DesiredState,
+    /// For each range, the address up to which all addresses are in use. The search for a free
+    /// address resumes after it.
+    exhausted_until: BTreeMap<AddressRange, IpAddr>,
 }
 
-impl<'a> Chooser<'a> {
-    pub(super) fn new(desired: &'a Desired) -> Self {
+impl<'a> AddressSelector<'a> {
+    pub(super) fn new(desired: &'a DesiredState) -> Self {
         Self {
             desired,
-            used_up: BTreeMap::new(),
+            exhausted_until: BTreeMap::new(),
         }
     }
 
-    /// What a balancer that has these addresses may keep of them, and the pool of the first one: what
-    /// becomes of one family is no matter of the other.
-    pub(super) fn kept(
+    /// Returns the subset of a Service's current addresses that it may keep, and the pool of the
+    /// primary address. Each address family is checked independently.
+    pub(super) fn retain_valid_addresses(
         &self,
-        name: &BalancerName,
-        balancer: &Balancer,
+        name: &LoadBalancerName,
+        request: &AddressRequest,
         addresses: &BTreeSet<IpAddr>,
-        holdings: &Holdings<'_>,
-    ) -> Result<Choice, Refusal> {
-        let mut kept = BTreeMap::new();
-        let mut why = Refusal::NoPool;
+        in_use: &AddressesInUse<'_>,
+    ) -> Result<SelectedAddresses, AllocationError> {
+        let mut valid = BTreeMap::new();
+        let mut reason = AllocationError::NoEligiblePool;
         for &ip in addresses {
-            match self.usable(name, balancer, ip, holdings) {
-                Ok(pool) => drop(kept.entry(Family::of(ip)).or_insert((ip, pool))),
-                Err(refusal) => why = refusal,
+            match self.validate_address(name, request, ip, in_use) {
+                Ok(pool) => drop(valid.entry(Family::of(ip)).or_insert((ip, pool))),
+                Err(error) => reason = error,
             }
         }
-        let order = balancer.families.iter().chain(&EITHER);
-        let first = order.into_iter().find_map(|family| kept.get(family));
-        let pool = first.map(|(_, pool)| (*pool).clone()).ok_or(why)?;
-        Ok((kept.into_values().map(|(ip, _)| ip).collect(), pool))
+        let order = request.families.iter().chain(&DEFAULT_FAMILIES);
+        let first = order.into_iter().find_map(|family| valid.get(family));
+        let pool = first.map(|(_, pool)| (*pool).clone()).ok_or(reason)?;
+        Ok((valid.into_values().map(|(ip, _)| ip).collect(), pool))
     }
 
-    /// The same for one that it had, and that may be others' by now: external and cluster IPs that
-    /// were there before are not given away. What it had because it asked for the pool counts no more.
-    pub(super) fn kept_once(
+    /// Returns the subset of a Service's previous addresses that it may get back. Excludes
+    /// addresses that conflict with an existing external or cluster IP. An address from a pool
+    /// without `autoAssign` is returned only if the Service still requests an address or pool, or
+    /// has an address in its status.
+    pub(super) fn reclaim_previous_addresses(
         &self,
-        name: &BalancerName,
-        balancer: &Balancer,
+        name: &LoadBalancerName,
+        request: &AddressRequest,
         addresses: &BTreeSet<IpAddr>,
-        holdings: &Holdings<'_>,
-    ) -> Result<Choice, Refusal> {
-        let fixed = |ip: &&IpAddr| holdings.fixed(balancer, **ip).is_none();
-        let free = addresses.iter().filter(fixed).copied().collect();
-        let (addresses, pool) = self.kept(name, balancer, &free, holdings)?;
-        let asks = balancer.pool.is_some() || !balancer.requested.is_empty();
-        let given = !balancer.given.is_empty();
-        let unasked = self.desired.pools.get(&pool);
-        match unasked.is_some_and(|it| it.auto_assign) || asks || given {
+        in_use: &AddressesInUse<'_>,
+    ) -> Result<SelectedAddresses, AllocationError> {
+        let is_free = |ip: &&IpAddr| in_use.static_address_conflict(request, **ip).is_none();
+        let free = addresses.iter().filter(is_free).copied().collect();
+        let (addresses, pool) = self.retain_valid_addresses(name, request, &free, in_use)?;
+        let has_request =
+            request.requested_pool.is_some() || !request.requested_addresses.is_empty();
+        let has_status_address = !request.status_addresses.is_empty();
+        let source_pool = self.desired.pools.get(&pool);
+        match source_pool.is_some_and(|source_pool| source_pool.auto_assign)
+            || has_request
+            || has_status_address
+        {
             true => Ok((addresses, pool)),
-            false => Err(Refusal::NotAsked(pool)),
+            false => Err(AllocationError::PoolNotRequested(pool)),
         }
     }
 
-    /// Whether a balancer may have one address beside what others hold, and the pool that it is of.
-    fn usable(
+    /// Checks that a Service may use `ip`, given the pool's rules and the addresses in use. Returns
+    /// the name of the address's pool.
+    fn validate_address(
         &self,
-        name: &BalancerName,
-        balancer: &Balancer,
+        name: &LoadBalancerName,
+        request: &AddressRequest,
         ip: IpAddr,
-        holdings: &Holdings<'_>,
-    ) -> Result<&'a String, Refusal> {
-        if !balancer.families.is_empty() && !balancer.families.contains(&Family::of(ip)) {
-            return Err(Refusal::Families(format!(
+        in_use: &AddressesInUse<'_>,
+    ) -> Result<&'a String, AllocationError> {
+        if !request.families.is_empty() && !request.families.contains(&Family::of(ip)) {
+            return Err(AllocationError::FamilyMismatch(format!(
                 "{ip} is of a family that the Service does not have"
             )));
         }
-        if !balancer.requested.is_empty() && !balancer.requested.contains(&ip) {
-            return Err(Refusal::OtherRequest);
+        if !request.requested_addresses.is_empty() && !request.requested_addresses.contains(&ip) {
+            return Err(AllocationError::RequestChanged);
         }
         let mut pools = self.desired.pools.iter();
         let found = pools.find(|(_, pool)| pool.contains(ip));
-        let (pool_name, pool) = found.ok_or(Refusal::NotInPool(ip))?;
-        if pool.avoid_buggy_ips && is_buggy(ip) {
+        let (pool_name, pool) = found.ok_or(AllocationError::NotInPool(ip))?;
+        if pool.avoid_buggy_ips && is_buggy_ip(ip) {
             let pool = pool_name.clone();
-            return Err(Refusal::Buggy { ip, pool });
+            return Err(AllocationError::BuggyIpExcluded { ip, pool });
         }
-        if let Some(why) = self.desired.unusable.get(&ip) {
-            let why = why.clone();
-            return Err(Refusal::Unusable { ip, why });
+        if let Some(reason) = self.desired.unusable_addresses.get(&ip) {
+            let reason = reason.clone();
+            return Err(AllocationError::UnusableAddress { ip, reason });
         }
-        if let Some(asked) = balancer.pool.as_ref().filter(|asked| *asked != pool_name) {
-            return Err(Refusal::OtherPool {
+        if let Some(requested_pool) = request
+            .requested_pool
+            .as_ref()
+            .filter(|requested_pool| *requested_pool != pool_name)
+        {
+            return Err(AllocationError::PoolMismatch {
                 ip,
-                pool: asked.clone(),
-                asked: pool_name.clone(),
+                requested_pool: requested_pool.clone(),
+                actual_pool: pool_name.clone(),
             });
         }
-        if !is_for(pool, balancer) {
-            return Err(Refusal::NotForIt(pool_name.clone()));
+        if !pool_admits_service(pool, request) {
+            return Err(AllocationError::ExcludedFromPool(pool_name.clone()));
         }
-        let lease = dhcp::objection(self.desired, (pool_name, pool), name, balancer, ip);
-        let company = lease.or_else(|| holdings.company(name, balancer, ip));
-        match company.or_else(|| holdings.circle(balancer, ip)) {
+        let lease_error = dhcp::lease_error(self.desired, (pool_name, pool), name, request, ip);
+        let conflict = lease_error.or_else(|| in_use.sharing_conflict(name, request, ip));
+        match conflict.or_else(|| in_use.endpoint_loop_conflict(request, ip)) {
             None => Ok(pool_name),
-            Some(refusal) => Err(refusal),
+            Some(error) => Err(error),
         }
     }
 
-    /// Whether a balancer may have all that it asks for.
-    fn requested(
+    /// Checks that a Service may use all the addresses that it explicitly requests, and that they
+    /// belong to one pool.
+    fn validate_requested_addresses(
         &self,
-        name: &BalancerName,
-        balancer: &Balancer,
-        holdings: &Holdings<'_>,
-    ) -> Result<Choice, Refusal> {
-        let addresses: BTreeSet<IpAddr> = balancer.requested.iter().copied().collect();
-        families(balancer, &addresses)?;
-        let mut of: Option<&String> = None;
+        name: &LoadBalancerName,
+        request: &AddressRequest,
+        in_use: &AddressesInUse<'_>,
+    ) -> Result<SelectedAddresses, AllocationError> {
+        let addresses: BTreeSet<IpAddr> = request.requested_addresses.iter().copied().collect();
+        validate_families(request, &addresses)?;
+        let mut common_pool: Option<&String> = None;
         for &ip in &addresses {
-            let pool = self.usable(name, balancer, ip, holdings)?;
-            if let Some(refusal) = holdings.fixed(balancer, ip) {
-                return Err(refusal);
+            let pool = self.validate_address(name, request, ip, in_use)?;
+            if let Some(error) = in_use.static_address_conflict(request, ip) {
+                return Err(error);
             }
-            if let Some(other) = of.filter(|other| *other != pool) {
-                return Err(Refusal::TwoPools(other.clone(), pool.clone()));
+            if let Some(other_pool) = common_pool.filter(|other_pool| *other_pool != pool) {
+                return Err(AllocationError::AddressesSpanPools(
+                    other_pool.clone(),
+                    pool.clone(),
+                ));
             }
-            of = Some(pool);
+            common_pool = Some(pool);
         }
-        let pool = of.ok_or(Refusal::NoPool)?.clone();
+        let pool = common_pool.ok_or(AllocationError::NoEligiblePool)?.clone();
         Ok((addresses, pool))
     }
 
-    /// Finds addresses for a balancer that has none.
-    pub(super) fn choose(
+    /// Selects addresses for a Service that has none.
+    pub(super) fn select_addresses(
         &mut self,
-        name: &BalancerName,
-        balancer: &Balancer,
-        holdings: &Holdings<'_>,
-    ) -> Result<Choice, Refusal> {
-        if !balancer.requested.is_empty() {
-            return self.requested(name, balancer, holdings);
+        name: &LoadBalancerName,
+        request: &AddressRequest,
+        in_use: &AddressesInUse<'_>,
+    ) -> Result<SelectedAddresses, AllocationError> {
+        if !request.requested_addresses.is_empty() {
+            return self.validate_requested_addresses(name, request, in_use);
         }
-        let mut pools = self.candidates(balancer)?;
-        if let Some(pool) = self.by_dhcp(balancer) {
-            // A lease takes a moment, which is no reason to take the next pool.
-            self.leased(pool, name, balancer, holdings)?;
+        let mut pools = self.candidate_pools(request)?;
+        if let Some(pool) = self.dhcp_pool_for(request) {
+            // Wait for the DHCP lease instead of falling back to the next pool.
+            self.validate_leased_address(pool, name, request, in_use)?;
             pools = vec![pool];
         }
-        let pinned = |pool: &&'a String| !rank(self.desired.pools[*pool].allocation.as_ref()).0;
-        let (pinned, open): (Vec<_>, Vec<_>) = pools.iter().copied().partition(pinned);
-        // Where others are of its key, they share.
+        let is_restricted =
+            |pool: &&'a String| !pool_sort_key(self.desired.pools[*pool].allocation.as_ref()).0;
+        let (restricted, unrestricted): (Vec<_>, Vec<_>) =
+            pools.iter().copied().partition(is_restricted);
+        // First try the pools that have an address which the Service can share through its sharing
+        // key.
         let shared = pools.iter().copied();
-        let shared = shared.filter(|pool| self.shared(pool, name, balancer, holdings).is_some());
+        let shared = shared.filter(|pool| {
+            self.find_shareable_in_pool(pool, name, request, in_use)
+                .is_some()
+        });
         let shared: Vec<_> = shared.collect();
-        for group in [shared, pinned, open] {
-            if let Some(found) = self.of_group(&group, name, balancer, holdings) {
+        for group in [shared, restricted, unrestricted] {
+            if let Some(found) = self.select_from_pools(&group, name, request, in_use) {
                 return Ok(found);
             }
         }
-        let needed = &balancer.families;
-        let joined = match needed.len() > 1 && !balancer.one_family_will_do {
+        let needed = &request.families;
+        let separator = match needed.len() > 1 && !request.prefer_dual_stack {
             true => " and ",
             false => " or ",
         };
         let needed = if needed.is_empty() {
-            &EITHER[..]
+            &DEFAULT_FAMILIES[..]
         } else {
             needed
         };
-        let families: Vec<_> = needed.iter().map(|it| it.name()).collect();
-        let families = families.join(joined);
-        let in_use = pools.iter().any(|pool| {
+        let families: Vec<_> = needed.iter().map(|family| family.name()).collect();
+        let families = families.join(separator);
+        let any_allocated = pools.iter().any(|pool| {
             let ranges = self.desired.pools[*pool].ranges.iter();
             let mut ranges = ranges.filter(|range| needed.contains(&Family::of(range.first)));
-            ranges.any(|range| holdings.is_any_held(range))
+            ranges.any(|range| in_use.has_allocation_in(range))
         });
         let pools: Vec<_> = pools.into_iter().map(String::as_str).collect();
         let pools = pools.join(" or ");
-        Err(match in_use {
-            true => Refusal::Exhausted { pools, families },
-            false => Refusal::Barren { pools, families },
+        Err(match any_allocated {
+            true => AllocationError::PoolsExhausted { pools, families },
+            false => AllocationError::NoAllocatableAddress { pools, families },
         })
     }
 
-    /// The first pool with IPv4 addresses for a balancer, if that one takes them by DHCP.
-    pub(super) fn by_dhcp(&self, balancer: &Balancer) -> Option<&'a String> {
+    /// Returns the Service's first candidate pool with IPv4 addresses, if that pool uses DHCP and
+    /// the Service is not IPv6-only.
+    pub(super) fn dhcp_pool_for(&self, request: &AddressRequest) -> Option<&'a String> {
         let pools = &self.desired.pools;
-        let mut all = self.candidates(balancer).ok()?.into_iter();
-        let first = all.find(|it| pools[*it].ranges.iter().any(|it| it.first.is_ipv4()))?;
-        (pools[first].dhcp.is_some() && balancer.families != [Family::V6]).then_some(first)
+        let mut candidates = self.candidate_pools(request).ok()?.into_iter();
+        let first = candidates.find(|name| {
+            pools[*name]
+                .ranges
+                .iter()
+                .any(|range| range.first.is_ipv4())
+        })?;
+        (pools[first].dhcp_interface.is_some() && request.families != [Family::V6]).then_some(first)
     }
 
-    /// The address of a balancer's lease, if it may have that.
-    fn leased(
+    /// Returns the address of a Service's DHCP lease, after checking that the Service may use it.
+    fn validate_leased_address(
         &self,
         pool: &str,
-        name: &BalancerName,
-        balancer: &Balancer,
-        holdings: &Holdings<'_>,
-    ) -> Result<IpAddr, Refusal> {
-        let ip = dhcp::leased(self.desired, pool, name, balancer)?;
-        self.usable(name, balancer, ip, holdings)?;
-        holdings.fixed(balancer, ip).map_or(Ok(ip), Err)
+        name: &LoadBalancerName,
+        request: &AddressRequest,
+        in_use: &AddressesInUse<'_>,
+    ) -> Result<IpAddr, AllocationError> {
+        let ip = dhcp::leased_address(self.desired, pool, name, request)?;
+        self.validate_address(name, request, ip, in_use)?;
+        in_use
+            .static_address_conflict(request, ip)
+            .map_or(Ok(ip), Err)
     }
 
-    /// Finds addresses in some of the pools: all that the balancer needs in one of them, rather than
-    /// less in an earlier one.
-    fn of_group(
+    /// Selects addresses from `pools`. A pool that can supply all the required address families is
+    /// preferred over an earlier pool that can supply only one.
+    fn select_from_pools(
         &mut self,
         pools: &[&'a String],
-        name: &BalancerName,
-        balancer: &Balancer,
-        holdings: &Holdings<'_>,
-    ) -> Option<Choice> {
-        let needed = &balancer.families;
+        name: &LoadBalancerName,
+        request: &AddressRequest,
+        in_use: &AddressesInUse<'_>,
+    ) -> Option<SelectedAddresses> {
+        let needed = &request.families;
         for pool in pools.iter().filter(|_| !needed.is_empty()) {
-            let found = needed
-                .iter()
-                .map_while(|family| self.first(pool, *family, name, balancer, holdings));
+            let found = needed.iter().map_while(|family| {
+                self.first_available_address(pool, *family, name, request, in_use)
+            });
             let found: BTreeSet<IpAddr> = found.collect();
             if found.len() == needed.len() {
                 return Some((found, (*pool).clone()));
             }
         }
-        let mut one = |pool: &String, family: Family| {
-            let ip = self.first(pool, family, name, balancer, holdings)?;
+        let mut select_single = |pool: &String, family: Family| {
+            let ip = self.first_available_address(pool, family, name, request, in_use)?;
             Some((BTreeSet::from([ip]), pool.clone()))
         };
         if needed.is_empty() {
-            let mut each = pools.iter().flat_map(|pool| EITHER.map(|it| (pool, it)));
-            each.find_map(|(pool, family)| one(pool, family))
-        } else if balancer.one_family_will_do {
-            let mut each = needed
+            let mut candidates = pools
                 .iter()
-                .flat_map(|it| pools.iter().map(move |pool| (pool, it)));
-            each.find_map(|(pool, family)| one(pool, *family))
+                .flat_map(|pool| DEFAULT_FAMILIES.map(|family| (pool, family)));
+            candidates.find_map(|(pool, family)| select_single(pool, family))
+        } else if request.prefer_dual_stack {
+            let mut candidates = needed
+                .iter()
+                .flat_map(|family| pools.iter().map(move |pool| (pool, family)));
+            candidates.find_map(|(pool, family)| select_single(pool, *family))
         } else {
             None
         }
     }
 
-    /// The other address of a balancer that takes one of each family and has one.
-    pub(super) fn second(
+    /// Selects an address of the missing family for a dual-stack Service that has only one address.
+    pub(super) fn select_second_family_address(
         &mut self,
-        name: &BalancerName,
-        balancer: &Balancer,
+        name: &LoadBalancerName,
+        request: &AddressRequest,
         (addresses, pool): (&BTreeSet<IpAddr>, &String),
-        holdings: &Holdings<'_>,
+        in_use: &AddressesInUse<'_>,
     ) -> Option<IpAddr> {
-        let missing = missing(balancer, addresses).next()?;
-        if balancer.requested.is_empty() {
-            return self.first(pool, missing, name, balancer, holdings);
+        let missing = missing_families(request, addresses).next()?;
+        if request.requested_addresses.is_empty() {
+            return self.first_available_address(pool, missing, name, request, in_use);
         }
-        let mut asked = balancer.requested.iter();
-        let asked = *asked.find(|ip| Family::of(**ip) == missing)?;
-        let usable = self.usable(name, balancer, asked, holdings).is_ok();
-        (usable && holdings.fixed(balancer, asked).is_none()).then_some(asked)
+        let mut requested = request.requested_addresses.iter();
+        let requested_ip = *requested.find(|ip| Family::of(**ip) == missing)?;
+        let usable = self
+            .validate_address(name, request, requested_ip, in_use)
+            .is_ok();
+        (usable
+            && in_use
+                .static_address_conflict(request, requested_ip)
+                .is_none())
+        .then_some(requested_ip)
     }
 
-    /// An address of a pool that a balancer may share by its key.
-    fn shared(
+    /// Finds an allocated address in `pool` that the Service may share through its sharing key.
+    fn find_shareable_in_pool(
         &self,
         pool: &String,
-        name: &BalancerName,
-        balancer: &Balancer,
-        holdings: &Holdings<'_>,
+        name: &LoadBalancerName,
+        request: &AddressRequest,
+        in_use: &AddressesInUse<'_>,
     ) -> Option<IpAddr> {
         let ranges = self.desired.pools.get(pool)?.ranges.iter();
         let mut ranges = ranges.filter(|range| {
-            let families = &balancer.families;
+            let families = &request.families;
             families.is_empty() || families.contains(&Family::of(range.first))
         });
-        ranges.find_map(|range| holdings.shared(name, balancer, range))
+        ranges.find_map(|range| in_use.find_shareable_in_range(name, request, range))
     }
 
-    /// The pools that a balancer may take from, in the order in which it does: the one
-    /// that it asks for; else those for it in particular by priority, then the others.
-    fn candidates(&self, balancer: &Balancer) -> Result<Vec<&'a String>, Refusal> {
+    /// Returns the pools that a Service may allocate from, in order of preference. If it requests a
+    /// pool, that is the only candidate. Otherwise pools with a matching `serviceAllocation` come
+    /// first, by priority, followed by unrestricted pools.
+    fn candidate_pools(
+        &self,
+        request: &AddressRequest,
+    ) -> Result<Vec<&'a String>, AllocationError> {
         let pools = &self.desired.pools;
-        if let Some(asked) = &balancer.pool {
-            let found = pools.get_key_value(asked);
-            let (name, pool) = found.ok_or_else(|| Refusal::UnknownPool(asked.clone()))?;
-            if !is_for(pool, balancer) {
-                return Err(Refusal::NotForIt(asked.clone()));
+        if let Some(requested_pool) = &request.requested_pool {
+            let found = pools.get_key_value(requested_pool);
+            let (name, pool) =
+                found.ok_or_else(|| AllocationError::UnknownPool(requested_pool.clone()))?;
+            if !pool_admits_service(pool, request) {
+                return Err(AllocationError::ExcludedFromPool(requested_pool.clone()));
             }
             return Ok(vec![name]);
         }
-        let open = pools
+        let eligible = pools
             .iter()
-            .filter(|(_, pool)| pool.auto_assign && is_for(pool, balancer));
-        let mut open: Vec<_> = open
-            .map(|(name, pool)| (rank(pool.allocation.as_ref()), name))
+            .filter(|(_, pool)| pool.auto_assign && pool_admits_service(pool, request));
+        let mut eligible: Vec<_> = eligible
+            .map(|(name, pool)| (pool_sort_key(pool.allocation.as_ref()), name))
             .collect();
-        open.sort();
-        if open.is_empty() {
-            return Err(Refusal::NoPool);
+        eligible.sort();
+        if eligible.is_empty() {
+            return Err(AllocationError::NoEligiblePool);
         }
-        Ok(open.into_iter().map(|(_, name)| name).collect())
+        Ok(eligible.into_iter().map(|(_, name)| name).collect())
     }
 
-    /// The first address of a family in a pool that a balancer may have.
-    fn first(
+    /// Returns the first address of `family` in `pool` that the Service may use, preferring an
+    /// address that it can share.
+    fn first_available_address(
         &mut self,
         pool: &String,
         family: Family,
-        name: &BalancerName,
-        balancer: &Balancer,
-        holdings: &Holdings<'_>,
+        name: &LoadBalancerName,
+        request: &AddressRequest,
+        in_use: &AddressesInUse<'_>,
     ) -> Option<IpAddr> {
         let (pool_name, pool) = self.desired.pools.get_key_value(pool)?;
-        if pool.dhcp.is_some() && family == Family::V4 {
-            return self.leased(pool_name, name, balancer, holdings).ok();
+        if pool.dhcp_interface.is_some() && family == Family::V4 {
+            return self
+                .validate_leased_address(pool_name, name, request, in_use)
+                .ok();
         }
         let ranges = pool.ranges.iter();
         let ranges: Vec<_> = ranges
             .filter(|range| Family::of(range.first) == family)
             .collect();
-        let mut all = ranges.iter();
-        if let Some(ip) = all.find_map(|range| holdings.shared(name, balancer, range)) {
+        let mut candidates = ranges.iter();
+        if let Some(ip) =
+            candidates.find_map(|range| in_use.find_shareable_in_range(name, request, range))
+        {
             return Some(ip);
         }
         for range in ranges {
-            let begin = match self.used_up.get(range) {
-                Some(last) => match next(*last, range.last) {
+            let begin = match self.exhausted_until.get(range) {
+                Some(last) => match next_address(*last, range.last) {
                     Some(ip) => ip,
                     None => continue,
                 },
                 None => range.first,
             };
-            // Only a run of used addresses from the start on need not be looked at again.
-            let mut run = true;
-            let mut at = Some(begin);
-            while let Some(ip) = at {
-                at = next(ip, range.last);
-                if pool.avoid_buggy_ips && is_buggy(ip) || holdings.is_avoided(ip) {
+            // Only a contiguous run of allocated addresses at the start of the range can be skipped
+            // in later searches.
+            let mut contiguous = true;
+            let mut cursor = Some(begin);
+            while let Some(ip) = cursor {
+                cursor = next_address(ip, range.last);
+                if pool.avoid_buggy_ips && is_buggy_ip(ip) || in_use.is_reserved(ip) {
                     continue;
                 }
-                if holdings.is_held(ip) {
-                    if run {
-                        self.used_up.insert(*range, ip);
+                if in_use.is_allocated(ip) {
+                    if contiguous {
+                        self.exhausted_until.insert(*range, ip);
                     }
                     continue;
                 }
-                run = false;
-                if holdings.circle(balancer, ip).is_none() {
+                contiguous = false;
+                if in_use.endpoint_loop_conflict(request, ip).is_none() {
                     return Some(ip);
                 }
             }
@@ -366,41 +417,48 @@ impl<'a> Chooser<'a> {
     }
 }
 
-/// Whether a balancer of these families may have these addresses and no others.
-fn families(balancer: &Balancer, addresses: &BTreeSet<IpAddr>) -> Result<(), Refusal> {
+/// Checks that `addresses` match the Service's IP families: at most one address per family, and no
+/// required family missing.
+fn validate_families(
+    request: &AddressRequest,
+    addresses: &BTreeSet<IpAddr>,
+) -> Result<(), AllocationError> {
     let mut seen = BTreeSet::new();
     for &ip in addresses {
         let family = Family::of(ip);
         if !seen.insert(family) {
-            return Err(Refusal::Families(format!(
+            return Err(AllocationError::FamilyMismatch(format!(
                 "{ip} is a second {family} address"
             )));
         }
-        if !balancer.families.is_empty() && !balancer.families.contains(&family) {
-            return Err(Refusal::Families(format!(
+        if !request.families.is_empty() && !request.families.contains(&family) {
+            return Err(AllocationError::FamilyMismatch(format!(
                 "{ip} is of a family that the Service does not have"
             )));
         }
     }
-    match missing(balancer, addresses).next() {
-        Some(family) if !balancer.one_family_will_do => Err(Refusal::OneFamily(family)),
+    match missing_families(request, addresses).next() {
+        Some(family) if !request.prefer_dual_stack => {
+            Err(AllocationError::FamilyNotRequested(family))
+        }
         _ => Ok(()),
     }
 }
 
-/// The families that a balancer wants addresses of and has none of.
-pub(super) fn missing(
-    balancer: &Balancer,
+/// Returns the Service's IP families for which `addresses` contains no address.
+pub(super) fn missing_families(
+    request: &AddressRequest,
     addresses: &BTreeSet<IpAddr>,
 ) -> impl Iterator<Item = Family> {
-    let has: BTreeSet<_> = addresses.iter().map(|ip| Family::of(*ip)).collect();
-    let wanted = balancer.families.iter().copied();
-    wanted.filter(move |family| !has.contains(family))
+    let present: BTreeSet<_> = addresses.iter().map(|ip| Family::of(*ip)).collect();
+    let required = request.families.iter().copied();
+    required.filter(move |family| !present.contains(family))
 }
 
-/// Whether a pool is for this balancer: of its namespaces (any of both lists), and of any
-/// of its labels.
-fn is_for(pool: &Pool, balancer: &Balancer) -> bool {
+/// Returns whether a pool's `serviceAllocation` admits the Service. The namespace must match by
+/// name or by selector, and the Service must match a service selector. A criterion that is not set
+/// matches everything.
+fn pool_admits_service(pool: &Pool, request: &AddressRequest) -> bool {
     let Some(ServiceAllocation {
         priority: _,
         namespaces,
@@ -410,39 +468,50 @@ fn is_for(pool: &Pool, balancer: &Balancer) -> bool {
     else {
         return true;
     };
-    let labels = &balancer.namespace_labels;
-    let everywhere = namespaces.is_empty() && namespace_selectors.is_empty();
-    let here = everywhere
-        || namespaces.contains(&balancer.namespace)
-        || namespace_selectors.iter().any(|it| it.matches(labels));
+    let labels = &request.namespace_labels;
+    let any_namespace = namespaces.is_empty() && namespace_selectors.is_empty();
+    let namespace_matches = any_namespace
+        || namespaces.contains(&request.namespace)
+        || namespace_selectors
+            .iter()
+            .any(|selector| selector.matches(labels));
     let mut selectors = service_selectors.iter();
-    here && (service_selectors.is_empty() || selectors.any(|it| it.matches(&balancer.labels)))
+    namespace_matches
+        && (service_selectors.is_empty()
+            || selectors.any(|selector| selector.matches(&request.labels)))
 }
 
-/// Where a pool comes among those that a balancer takes from: pools for somebody in
-/// particular first, the lowest priority first of those and 0 last.
-fn rank(allocation: Option<&ServiceAllocation>) -> (bool, bool, u32) {
+/// Returns the key for sorting candidate pools. Pools with a `serviceAllocation` come first, in
+/// ascending order of priority with 0 last.
+fn pool_sort_key(allocation: Option<&ServiceAllocation>) -> (bool, bool, u32) {
     match allocation {
-        Some(it) => (false, it.priority == 0, it.priority),
+        Some(allocation) => (false, allocation.priority == 0, allocation.priority),
         None => (true, false, 0),
     }
 }
 
-/// Whether careless routers take it for the address of a network or for its broadcast.
-pub(super) fn is_buggy(ip: IpAddr) -> bool {
+/// Returns whether `ip` is an IPv4 address that ends in .0 or .255, which some routers mistake for
+/// a network or broadcast address (`avoidBuggyIPs`).
+pub(super) fn is_buggy_ip(ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => matches!(ip.octets()[3], 0 | 255),
         IpAddr::V6(_) => false,
     }
 }
 
-/// The address after one, up to `last`.
-fn next(ip: IpAddr, last: IpAddr) -> Option<IpAddr> {
+/// Returns the address after `ip`, or `None` if `ip` has reached `last`.
+fn next_address(ip: IpAddr, last: IpAddr) -> Option<IpAddr> {
     if ip >= last {
         return None;
     }
     match ip {
-        IpAddr::V4(ip) => ip.to_bits().checked_add(1).map(|it| IpAddr::V4(it.into())),
-        IpAddr::V6(ip) => ip.to_bits().checked_add(1).map(|it| IpAddr::V6(it.into())),
+        IpAddr::V4(ip) => ip
+            .to_bits()
+            .checked_add(1)
+            .map(|bits| IpAddr::V4(bits.into())),
+        IpAddr::V6(ip) => ip
+            .to_bits()
+            .checked_add(1)
+            .map(|bits| IpAddr::V6(bits.into())),
     }
 }

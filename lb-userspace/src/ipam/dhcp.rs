@@ -1,72 +1,89 @@
-//! Pools whose IPv4 addresses a DHCP server chooses: a balancer has the address of its lease.
+//! Pools whose IPv4 addresses come from a DHCP server. A Service in such a pool uses the address of
+//! its DHCP lease.
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use lb_model::{Balancer, BalancerName, Desired, Pool};
+use lb_model::{AddressRequest, DesiredState, LoadBalancerName, Pool};
 
-use super::Refusal;
+use super::AllocationError;
 
-/// A DHCP client that balancers need.
+/// The configuration of a DHCP client that leases the address of a Service, or of several Services
+/// that share one.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Lessee {
-    /// Where its server is.
+pub struct DhcpClientConfig {
+    /// The interface on which the DHCP server is reached.
     pub interface: String,
-    /// What it may take.
+    /// The pool that the leased address must belong to.
     pub pool: Pool,
-    /// The address that it has or requests.
-    pub wish: Option<Ipv4Addr>,
+    /// The address to request from the DHCP server: the Service's current or requested address.
+    pub requested_ip: Option<Ipv4Addr>,
 }
 
-/// The name of a balancer's client. Those that share an address share its lease.
-pub(super) fn client(pool: &str, name: &BalancerName, balancer: &Balancer) -> String {
-    match &balancer.sharing_key {
+/// Returns the name of a Service's DHCP client. Services with the same sharing key use the same
+/// client and lease.
+pub(super) fn client_name(pool: &str, name: &LoadBalancerName, request: &AddressRequest) -> String {
+    match &request.sharing_key {
         Some(key) => format!("{pool}:{key}"),
         None => format!("{pool}/{name}"),
     }
 }
 
-/// The address of a balancer's lease. While nothing is known of that, the address in its status stays.
-pub(super) fn leased(
-    desired: &Desired,
+/// Returns the address of a Service's DHCP lease. While the lease is unknown, falls back to the
+/// address in the Service's status.
+pub(super) fn leased_address(
+    desired: &DesiredState,
     pool: &str,
-    name: &BalancerName,
-    balancer: &Balancer,
-) -> Result<IpAddr, Refusal> {
-    let pooled = |ip: IpAddr| desired.pools.get(pool).is_some_and(|it| it.contains(ip));
-    let given = balancer
-        .given
+    name: &LoadBalancerName,
+    request: &AddressRequest,
+) -> Result<IpAddr, AllocationError> {
+    let is_in_pool = |ip: IpAddr| {
+        desired
+            .pools
+            .get(pool)
+            .is_some_and(|pool| pool.contains(ip))
+    };
+    let status_ip = request
+        .status_addresses
         .iter()
-        .find(|it| it.is_ipv4() && pooled(**it));
-    match desired.learned.leases.get(&client(pool, name, balancer)) {
-        Some(Ok(ip)) if pooled((*ip).into()) => Ok((*ip).into()),
-        Some(Err(why)) => Err(Refusal::NoLease(why.clone())),
-        Some(Ok(_)) | None => given.copied().ok_or(Refusal::Leasing),
+        .find(|ip| ip.is_ipv4() && is_in_pool(**ip));
+    match desired
+        .dynamic_addresses
+        .leases
+        .get(&client_name(pool, name, request))
+    {
+        Some(Ok(ip)) if is_in_pool((*ip).into()) => Ok((*ip).into()),
+        Some(Err(reason)) => Err(AllocationError::NoDhcpLease(reason.clone())),
+        Some(Ok(_)) | None => status_ip
+            .copied()
+            .ok_or(AllocationError::WaitingForDhcpLease),
     }
 }
 
-/// Why a balancer may not have an address of a pool, as far as DHCP is concerned.
-pub(super) fn objection(
-    desired: &Desired,
+/// Returns an error if `ip` is an IPv4 address in a DHCP pool and the Service does not hold the
+/// lease for it.
+pub(super) fn lease_error(
+    desired: &DesiredState,
     (pool_name, pool): (&String, &Pool),
-    name: &BalancerName,
-    balancer: &Balancer,
+    name: &LoadBalancerName,
+    request: &AddressRequest,
     ip: IpAddr,
-) -> Option<Refusal> {
-    pool.dhcp.as_ref().filter(|_| ip.is_ipv4())?;
-    match leased(desired, pool_name, name, balancer) {
-        Ok(leased) => (leased != ip).then_some(Refusal::OtherLease { ip, leased }),
-        Err(why) => Some(why),
+) -> Option<AllocationError> {
+    pool.dhcp_interface.as_ref().filter(|_| ip.is_ipv4())?;
+    match leased_address(desired, pool_name, name, request) {
+        Ok(leased) => (leased != ip).then_some(AllocationError::DhcpLeaseMismatch { ip, leased }),
+        Err(reason) => Some(reason),
     }
 }
 
-/// Whether a balancer's lease of an address is known to be over.
-pub(super) fn is_lost(
-    desired: &Desired,
-    name: &BalancerName,
-    balancer: &Balancer,
+/// Returns whether the Service is known to have lost the DHCP lease for `ip`. A lease that is still
+/// pending does not count as lost.
+pub(super) fn is_lease_lost(
+    desired: &DesiredState,
+    name: &LoadBalancerName,
+    request: &AddressRequest,
     ip: IpAddr,
 ) -> bool {
-    let pool = desired.pools.iter().find(|(_, it)| it.contains(ip));
-    let why = pool.and_then(|pool| objection(desired, pool, name, balancer, ip));
-    why.is_some_and(|it| it != Refusal::Leasing)
+    let pool = desired.pools.iter().find(|(_, pool)| pool.contains(ip));
+    let reason = pool.and_then(|pool| lease_error(desired, pool, name, request, ip));
+    reason.is_some_and(|error| error != AllocationError::WaitingForDhcpLease)
 }

@@ -1,161 +1,168 @@
-//! Why a balancer has no address.
+//! The reasons why a Service gets no address, or loses one.
 
 use std::net::{IpAddr, SocketAddr};
 
 use lb_common::Family;
-use lb_model::{BalancerName, Frontend, ServiceName};
+use lb_model::{Frontend, LoadBalancerName, ServiceName};
 
-/// Why a Service of type LoadBalancer has no address, with what to do about it.
+/// The reason why a Service of type LoadBalancer has no address or loses one. Most messages include
+/// a remedy.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
-    /// Another node gives addresses out, and has not said yet.
+pub enum AllocationError {
+    /// The named node is the allocator, and has not allocated an address yet.
     #[error("waiting for {0} to assign an address")]
-    Waiting(String),
-    /// The source is to say which one it has.
+    WaitingForAllocator(String),
+    /// The controller has not written an address to the Service's status.
     #[error("`naru controller` has not given it an address; `kubectl describe service` shows why")]
-    NotGiven,
-    /// It may not take from any pool.
+    NotAssignedByController,
+    /// No pool with `autoAssign` admits the Service.
     #[error(
         "no pool assigns addresses to it automatically; request a pool with the annotation \
          metallb.io/address-pool, or change autoAssign or serviceAllocation of a pool"
     )]
-    NoPool,
-    /// The pool that it asks for does not exist.
+    NoEligiblePool,
+    /// The requested pool does not exist.
     #[error(
         "it requests pool {0}, which does not exist; request another pool \
              (metallb.io/address-pool), or define this one"
     )]
     UnknownPool(String),
-    /// The pool is for other Services.
+    /// The named pool's `serviceAllocation` excludes the Service.
     #[error(
         "the serviceAllocation of pool {0} excludes it; request another pool, or change the \
              serviceAllocation"
     )]
-    NotForIt(String),
-    /// No pool that it may take from has an address that could be given out.
+    ExcludedFromPool(String),
+    /// The eligible pools have no allocatable address, although no Service uses them: their
+    /// addresses are reserved or unusable.
     #[error(
         "no {families} address of pool {pools} can be assigned: nodes or other hosts use them, or \
          they are the network's own; add addresses"
     )]
-    Barren {
-        /// Their names.
+    NoAllocatableAddress {
+        /// The names of the eligible pools, formatted for the message.
         pools: String,
-        /// What it needs.
+        /// The required IP families, formatted for the message.
         families: String,
     },
-    /// All pools that it may take from are used up.
+    /// All eligible pools have run out of free addresses.
     #[error(
         "no {families} address is left in pool {pools}; add addresses, or remove Services that use \
          them"
     )]
-    Exhausted {
-        /// Their names.
+    PoolsExhausted {
+        /// The names of the eligible pools, formatted for the message.
         pools: String,
-        /// What it needs.
+        /// The required IP families, formatted for the message.
         families: String,
     },
-    /// An address that it asks for is of no pool.
+    /// The Service's requested or current address belongs to no pool.
     #[error(
         "it requests {0}, which is in no pool; request an address of a pool, or add this one \
              to a pool"
     )]
     NotInPool(IpAddr),
-    /// The address and the pool that it asks for do not agree.
+    /// The Service requests both an address and a pool, but the address belongs to a different
+    /// pool.
     #[error(
-        "it requests address {ip} and pool {pool}, but the address is in pool {asked}; request \
+        "it requests address {ip} and pool {requested_pool}, but the address is in pool {actual_pool}; request \
              only one of the two"
     )]
-    OtherPool {
-        /// The address.
+    PoolMismatch {
+        /// The requested address.
         ip: IpAddr,
-        /// The pool that it asks for.
-        pool: String,
-        /// The pool that has the address.
-        asked: String,
+        /// The pool that the Service requests.
+        requested_pool: String,
+        /// The pool that contains the address.
+        actual_pool: String,
     },
-    /// The addresses are of several pools.
+    /// The requested addresses belong to two different pools.
     #[error("its addresses are in two pools, {0} and {1}; request addresses of one pool")]
-    TwoPools(String, String),
-    /// The pool leaves this address out.
+    AddressesSpanPools(String, String),
+    /// The address ends in .0 or .255, and its pool has `avoidBuggyIPs` set.
     #[error("pool {pool} excludes {ip} (avoidBuggyIPs); request another address")]
-    Buggy {
-        /// The address.
+    BuggyIpExcluded {
+        /// The excluded address.
         ip: IpAddr,
-        /// The pool.
+        /// The name of the pool that excludes the address.
         pool: String,
     },
-    /// It asks for two of a family, or for one of a family that it is not of.
+    /// The Service requests two addresses of one IP family, or an address of a family that it does
+    /// not have.
     #[error("{0}: a Service has one address of each of its families; correct the request")]
-    Families(String),
-    /// It needs an address of each family and asks for one.
+    FamilyMismatch(String),
+    /// The Service requires dual-stack, but requests no address of this IP family.
     #[error("it also needs an {0} address (RequireDualStack); request one of each family")]
-    OneFamily(Family),
-    /// The address is no Service's to have.
-    #[error("{ip} cannot be assigned: {why}; request another address")]
-    Unusable {
-        /// The address.
+    FamilyNotRequested(Family),
+    /// The address cannot be allocated to any Service, for example because another host answers for
+    /// it.
+    #[error("{ip} cannot be assigned: {reason}; request another address")]
+    UnusableAddress {
+        /// The unusable address.
         ip: IpAddr,
-        /// What it is.
-        why: String,
+        /// The reason why the address is unusable.
+        reason: String,
     },
-    /// It once asked for an address of a pool that gives none unasked, and asks no more.
+    /// The Service's previous address is in this pool, which has `autoAssign` off, and the Service
+    /// no longer requests it.
     #[error("pool {0} assigns addresses only to Services that request one")]
-    NotAsked(String),
-    /// It has an address of one family and needs one of each.
+    PoolNotRequested(String),
+    /// The Service requires dual-stack and has one address, but its pool has no free address of
+    /// this IP family.
     #[error(
         "it also needs an {0} address (RequireDualStack), but its pool has none left; add addresses"
     )]
-    NoneLeftBeside(Family),
-    /// Somebody has the address.
-    #[error("{ip} is in use by {by} and cannot be shared: {why}; request another address")]
-    Taken {
-        /// The address.
+    SecondFamilyExhausted(Family),
+    /// Another Service uses the address, and the two cannot share it.
+    #[error("{ip} is in use by {holder} and cannot be shared: {reason}; request another address")]
+    AddressInUse {
+        /// The address that is in use.
         ip: IpAddr,
-        /// Who has it.
-        by: BalancerName,
-        /// Why the two cannot share it.
-        why: String,
+        /// The Service that uses the address.
+        holder: LoadBalancerName,
+        /// The reason why the two Services cannot share the address.
+        reason: String,
     },
-    /// A service has the frontend as external or cluster IP.
-    #[error("{frontend} is an external or cluster IP of {by}; request another address")]
-    Fixed {
-        /// The frontend.
+    /// Another service uses the same address, port and protocol as an external or cluster IP.
+    #[error("{frontend} is an external or cluster IP of {owner}; request another address")]
+    StaticFrontendConflict {
+        /// The conflicting address, port and protocol.
         frontend: Frontend,
-        /// Whose it is.
-        by: ServiceName,
+        /// The service that declares the external or cluster IP.
+        owner: ServiceName,
     },
-    /// Its own endpoint is there.
+    /// The frontend would equal one of the Service's own endpoints, so packets would loop.
     #[error("{0} is its own endpoint, so packets would loop; request another address")]
-    Circle(SocketAddr),
-    /// Its pool follows the prefix of this interface.
+    EndpointLoop(SocketAddr),
+    /// The pool takes its IPv6 prefix from the named interface, and no usable prefix is known.
     #[error(
         "its pool needs an IPv6 prefix on {0} that overlaps no fixed range, and none is known; \
          check `ip -6 address show dev {0}` on the nodes"
     )]
     NoPrefix(String),
-    /// No DHCP server has answered yet.
+    /// The Service is waiting for a DHCP lease; no server has replied yet.
     #[error("waiting for an agent to get a lease by DHCP")]
-    Leasing,
-    /// It has lost its lease, or gets none.
+    WaitingForDhcpLease,
+    /// The Service has lost its DHCP lease or cannot get one, for the given reason.
     #[error("it has no lease {0}")]
-    NoLease(String),
-    /// Its lease is for another address.
+    NoDhcpLease(String),
+    /// The Service's DHCP lease is for a different address than the one that it has or requests.
     #[error(
         "the DHCP server gives it {leased}, not {ip}; to have a fixed address, reserve it at the server"
     )]
-    OtherLease {
-        /// What it has or requests.
+    DhcpLeaseMismatch {
+        /// The address that the Service has or requests.
         ip: IpAddr,
-        /// What it may have.
+        /// The address that the DHCP server has leased to the Service.
         leased: IpAddr,
     },
-    /// Nobody wants it any more.
+    /// The Service was deleted, or is no longer of type LoadBalancer.
     #[error("there is no such Service of type LoadBalancer any more")]
-    Gone,
-    /// There is no pool at all.
+    ServiceDeleted,
+    /// The configuration defines no address pool.
     #[error("no pool is defined any more")]
-    NoPools,
-    /// It asks for others.
+    NoPoolsDefined,
+    /// The Service now requests different addresses from those that it has.
     #[error("it requests other addresses")]
-    OtherRequest,
+    RequestChanged,
 }

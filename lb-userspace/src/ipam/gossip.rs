@@ -1,71 +1,78 @@
-//! What members of a cluster tell each other of the addresses that were given.
+//! The address allocations that cluster members exchange by gossip.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use lb_model::BalancerName;
+use lb_model::LoadBalancerName;
 
-use super::{Entry, Ledger};
+use super::{Ledger, LedgerEntry};
 
-/// What one member tells: every entry that it knows, as JSON by the balancer's name. So what was
-/// given up reaches every node, too, and all come to hold the same ledger.
+/// The ledger entries that one member gossips, as JSON by Service name. Released entries are
+/// included, so that releases reach every node and all ledgers converge.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Told {
-    /// Entries of balancers that the member wants.
-    pub wanted: BTreeMap<String, String>,
-    /// All others.
-    pub unwanted: BTreeMap<String, String>,
+pub struct GossipedAllocations {
+    /// The entries of the Services that are in this member's configuration.
+    pub configured: BTreeMap<String, String>,
+    /// The entries of the Services that are not in this member's configuration.
+    pub unconfigured: BTreeMap<String, String>,
 }
 
-/// What the other members tell.
+/// The merged allocations that the other members have gossiped.
 #[derive(Debug, Default)]
-pub struct Heard {
+pub struct PeerAllocations {
     ledger: Ledger,
-    /// What any of them wants: who gives addresses out leaves it what it has.
-    wanted: BTreeSet<BalancerName>,
+    /// The Services that are configured on at least one peer. The allocator does not release their
+    /// addresses.
+    configured_services: BTreeSet<LoadBalancerName>,
 }
 
-/// An entry that cannot be read. The others count.
+/// A gossiped ledger entry could not be parsed. The member's other entries are still used.
 #[derive(Debug, thiserror::Error)]
 #[error("the addresses of {name} that node {node} reports cannot be read: {source}")]
-pub struct NoEntry {
+pub struct InvalidGossipEntry {
     node: String,
     name: String,
     source: serde_json::Error,
 }
 
-impl Told {
-    /// What a member with this ledger tells.
-    pub fn new(ledger: &Ledger, wants: impl Fn(&BalancerName) -> bool) -> Self {
-        let mut told = Self::default();
+impl GossipedAllocations {
+    /// Serializes a ledger for gossip, and splits its entries by whether the Service is configured
+    /// on this node.
+    pub fn new(ledger: &Ledger, is_configured: impl Fn(&LoadBalancerName) -> bool) -> Self {
+        let mut gossip = Self::default();
         for (name, entry) in ledger.entries() {
-            let list = match wants(name) {
-                true => &mut told.wanted,
-                false => &mut told.unwanted,
+            let list = match is_configured(name) {
+                true => &mut gossip.configured,
+                false => &mut gossip.unconfigured,
             };
             if let Ok(text) = serde_json::to_string(entry) {
                 list.insert(name.0.clone(), text);
             }
         }
-        told
+        gossip
     }
 }
 
-impl Heard {
-    /// What these members tell, each by its name, and what of it cannot be read.
-    pub fn new<'a>(members: impl Iterator<Item = (&'a str, &'a Told)>) -> (Self, Vec<NoEntry>) {
-        let mut heard = Self::default();
-        let mut unread = Vec::new();
-        for (node, told) in members {
-            let names = told.wanted.keys();
-            heard
-                .wanted
-                .extend(names.map(|name| BalancerName(name.clone())));
-            for (name, text) in told.wanted.iter().chain(&told.unwanted) {
-                match serde_json::from_str::<Entry>(text) {
+impl PeerAllocations {
+    /// Merges the allocations gossiped by `members`, given as node name and gossip. Also returns an
+    /// error for each entry that cannot be parsed.
+    pub fn new<'a>(
+        members: impl Iterator<Item = (&'a str, &'a GossipedAllocations)>,
+    ) -> (Self, Vec<InvalidGossipEntry>) {
+        let mut merged = Self::default();
+        let mut errors = Vec::new();
+        for (node, gossip) in members {
+            let names = gossip.configured.keys();
+            merged
+                .configured_services
+                .extend(names.map(|name| LoadBalancerName(name.clone())));
+            for (name, text) in gossip.configured.iter().chain(&gossip.unconfigured) {
+                match serde_json::from_str::<LedgerEntry>(text) {
                     Ok(entry) => {
-                        heard.ledger.hear(&BalancerName(name.clone()), &entry);
+                        merged
+                            .ledger
+                            .merge_entry(&LoadBalancerName(name.clone()), &entry);
                     }
-                    Err(source) => unread.push(NoEntry {
+                    Err(source) => errors.push(InvalidGossipEntry {
                         node: node.to_owned(),
                         name: name.clone(),
                         source,
@@ -73,16 +80,16 @@ impl Heard {
                 }
             }
         }
-        (heard, unread)
+        (merged, errors)
     }
 
-    /// What was given, as far as they know.
+    /// Returns the ledger merged from all peers' entries.
     pub fn ledger(&self) -> &Ledger {
         &self.ledger
     }
 
-    /// What any of them wants.
-    pub fn wanted(&self) -> &BTreeSet<BalancerName> {
-        &self.wanted
+    /// Returns the Services that are configured on at least one peer.
+    pub fn configured_services(&self) -> &BTreeSet<LoadBalancerName> {
+        &self.configured_services
     }
 }

@@ -1,160 +1,189 @@
-//! Who holds which address, and who may have it beside them.
+//! Tracks the addresses that are in use, and decides whether Services may share an address.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
 };
 
-use lb_model::{AddressRange, Balancer, BalancerName, Desired, Frontend, ServiceName};
+use lb_model::{
+    AddressRange, AddressRequest, DesiredState, Frontend, LoadBalancerName, ServiceName,
+};
 
-use super::Refusal;
+use super::AllocationError;
 
-/// The addresses that are taken while an assignment is made.
-pub(super) struct Holdings<'a> {
-    desired: &'a Desired,
-    held: BTreeMap<IpAddr, Vec<&'a BalancerName>>,
-    /// What services have without asking anybody: external and cluster IPs.
-    fixed: BTreeMap<Frontend, &'a ServiceName>,
-    /// The addresses of those, and those of the nodes: given out only on request.
-    avoided: BTreeSet<IpAddr>,
+/// The addresses that are allocated or reserved during one allocation run.
+pub(super) struct AddressesInUse<'a> {
+    desired: &'a DesiredState,
+    holders: BTreeMap<IpAddr, Vec<&'a LoadBalancerName>>,
+    /// The frontends that services declare themselves, without allocation: external and cluster
+    /// IPs.
+    static_frontends: BTreeMap<Frontend, &'a ServiceName>,
+    /// The addresses that automatic allocation skips, such as node addresses and external and
+    /// cluster IPs.
+    reserved: BTreeSet<IpAddr>,
 }
 
-impl<'a> Holdings<'a> {
-    pub(super) fn new(desired: &'a Desired) -> Self {
+impl<'a> AddressesInUse<'a> {
+    pub(super) fn new(desired: &'a DesiredState) -> Self {
         let services = desired.services.iter();
-        let fixed: BTreeMap<_, _> = services
-            .flat_map(|(name, service)| service.named().map(move |it| (*it, name)))
+        let static_frontends: BTreeMap<_, _> = services
+            .flat_map(|(name, service)| {
+                service
+                    .fixed_frontends()
+                    .map(move |frontend| (*frontend, name))
+            })
             .collect();
         Self {
             desired,
-            held: BTreeMap::new(),
-            fixed,
-            avoided: Self::of_others(desired),
+            holders: BTreeMap::new(),
+            static_frontends,
+            reserved: Self::reserved_addresses(desired),
         }
     }
 
-    /// The addresses that are somebody's without having been given: of nodes, external and cluster
-    /// IPs, what others gave, and what no Service can have.
-    pub(super) fn of_others(desired: &Desired) -> BTreeSet<IpAddr> {
-        let nodes = desired.nodes.values().flat_map(|it| &it.addresses);
+    /// Returns the addresses that automatic allocation must skip: those of nodes and other hosts,
+    /// external and cluster IPs, addresses allocated by other controllers, and unusable addresses.
+    pub(super) fn reserved_addresses(desired: &DesiredState) -> BTreeSet<IpAddr> {
+        let nodes = desired.nodes.values().flat_map(|node| &node.addresses);
         let services = desired.services.values();
-        let fixed = services.flat_map(|it| it.external.union(&it.cluster));
-        let fixed = fixed.map(|it| it.addr.ip());
-        let foreign = desired.foreign.keys().copied();
-        let unusable = desired.unusable.keys().copied();
-        let theirs = nodes.copied().chain(fixed).chain(foreign);
-        theirs
+        let static_frontends = services.flat_map(|service| {
+            service
+                .external_ip_frontends
+                .union(&service.cluster_ip_frontends)
+        });
+        let static_ips = static_frontends.map(|frontend| frontend.addr.ip());
+        let foreign = desired.foreign_addresses.keys().copied();
+        let unusable = desired.unusable_addresses.keys().copied();
+        let reserved = nodes.copied().chain(static_ips).chain(foreign);
+        reserved
             .chain(unusable)
-            .chain(desired.hosts.iter().copied())
+            .chain(desired.host_addresses.iter().copied())
             .collect()
     }
 
-    pub(super) fn take(&mut self, name: &'a BalancerName, addresses: &BTreeSet<IpAddr>) {
+    pub(super) fn mark_allocated(
+        &mut self,
+        name: &'a LoadBalancerName,
+        addresses: &BTreeSet<IpAddr>,
+    ) {
         for ip in addresses {
-            self.held.entry(*ip).or_default().push(name);
+            self.holders.entry(*ip).or_default().push(name);
         }
     }
 
-    /// Whether anybody holds it.
-    pub(super) fn is_held(&self, ip: IpAddr) -> bool {
-        self.held.contains_key(&ip)
+    /// Returns whether `ip` is allocated to any Service.
+    pub(super) fn is_allocated(&self, ip: IpAddr) -> bool {
+        self.holders.contains_key(&ip)
     }
 
-    /// The addresses of a range that a balancer may share by its key, the lowest first.
-    pub(super) fn shared(
+    /// Returns the lowest allocated address in `range` that the Service may share through its
+    /// sharing key.
+    pub(super) fn find_shareable_in_range(
         &self,
-        name: &BalancerName,
-        balancer: &Balancer,
+        name: &LoadBalancerName,
+        request: &AddressRequest,
         range: &AddressRange,
     ) -> Option<IpAddr> {
-        balancer.sharing_key.as_ref()?;
-        let mut held = self.held.range(range.first..=range.last);
-        let found = held.find(|(ip, _)| {
-            let may = !self.desired.unusable.contains_key(*ip);
-            may && self.company(name, balancer, **ip).is_none()
-                && self.circle(balancer, **ip).is_none()
+        request.sharing_key.as_ref()?;
+        let mut allocated = self.holders.range(range.first..=range.last);
+        let found = allocated.find(|(ip, _)| {
+            let usable = !self.desired.unusable_addresses.contains_key(*ip);
+            usable
+                && self.sharing_conflict(name, request, **ip).is_none()
+                && self.endpoint_loop_conflict(request, **ip).is_none()
         });
         found.map(|(ip, _)| *ip)
     }
 
-    /// Whether anybody holds an address of a range.
-    pub(super) fn is_any_held(&self, range: &AddressRange) -> bool {
-        let mut held = self.held.range(range.first..=range.last);
-        held.next().is_some()
+    /// Returns whether any address in `range` is allocated.
+    pub(super) fn has_allocation_in(&self, range: &AddressRange) -> bool {
+        let mut allocated = self.holders.range(range.first..=range.last);
+        allocated.next().is_some()
     }
 
-    /// Whether it is given out only to who asks for it by name.
-    pub(super) fn is_avoided(&self, ip: IpAddr) -> bool {
-        self.avoided.contains(&ip)
+    /// Returns whether automatic allocation must skip `ip`.
+    pub(super) fn is_reserved(&self, ip: IpAddr) -> bool {
+        self.reserved.contains(&ip)
     }
 
-    /// Why it cannot be beside those who hold the address.
-    pub(super) fn company(
+    /// Returns an error if `ip` is allocated to another Service with which this Service may not
+    /// share it.
+    pub(super) fn sharing_conflict(
         &self,
-        name: &BalancerName,
-        balancer: &Balancer,
+        name: &LoadBalancerName,
+        request: &AddressRequest,
         ip: IpAddr,
-    ) -> Option<Refusal> {
-        let others = self.held.get(&ip).into_iter().flatten();
-        let mut others = others.filter(|other| **other != name);
-        others.find_map(|other| {
-            let why = match self.desired.balancers.get(*other) {
-                Some(theirs) => apart(balancer, theirs)?,
+    ) -> Option<AllocationError> {
+        let holders = self.holders.get(&ip).into_iter().flatten();
+        let mut holders = holders.filter(|holder| **holder != name);
+        holders.find_map(|holder| {
+            let reason = match self.desired.address_requests.get(*holder) {
+                Some(holder_request) => reason_cannot_share(request, holder_request)?,
                 None => "this node does not know that Service yet".to_owned(),
             };
-            Some(Refusal::Taken {
+            Some(AllocationError::AddressInUse {
                 ip,
-                by: (*other).clone(),
-                why,
+                holder: (*holder).clone(),
+                reason,
             })
         })
     }
 
-    /// Why it is not given an address that somebody has without asking: as external or cluster IP
-    /// on one of its ports, or of others. What it says itself that it has was given to it, whoever
-    /// names it since.
-    pub(super) fn fixed(&self, balancer: &Balancer, ip: IpAddr) -> Option<Refusal> {
-        if balancer.given.contains(&ip) {
+    /// Returns an error if `ip` belongs to a Service that Naru does not manage, or is another
+    /// service's external or cluster IP on one of this Service's ports. An address that is already
+    /// in this Service's status never conflicts.
+    pub(super) fn static_address_conflict(
+        &self,
+        request: &AddressRequest,
+        ip: IpAddr,
+    ) -> Option<AllocationError> {
+        if request.status_addresses.contains(&ip) {
             return None;
         }
-        if let Some(by) = self.desired.foreign.get(&ip) {
-            return Some(Refusal::Taken {
+        if let Some(owner) = self.desired.foreign_addresses.get(&ip) {
+            return Some(AllocationError::AddressInUse {
                 ip,
-                by: by.clone(),
-                why: "that Service belongs to another load balancer, or is not valid".to_owned(),
+                holder: owner.clone(),
+                reason: "that Service belongs to another load balancer, or is not valid".to_owned(),
             });
         }
-        balancer.ports.values().find_map(|&(port, protocol)| {
+        request.ports.values().find_map(|&(port, protocol)| {
             let addr = SocketAddr::new(ip, port);
             let frontend = Frontend { addr, protocol };
-            let by = *self.fixed.get(&frontend)?;
-            let own = balancer.ports.contains_key(by);
-            (!own).then(|| Refusal::Fixed {
+            let owner = *self.static_frontends.get(&frontend)?;
+            let is_own_port = request.ports.contains_key(owner);
+            (!is_own_port).then(|| AllocationError::StaticFrontendConflict {
                 frontend,
-                by: by.clone(),
+                owner: owner.clone(),
             })
         })
     }
 
-    /// The endpoint of its own that one of its ports would be on.
-    pub(super) fn circle(&self, balancer: &Balancer, ip: IpAddr) -> Option<Refusal> {
-        balancer.ports.iter().find_map(|(name, &(port, _))| {
+    /// Returns an error if a frontend on `ip` would equal one of the Service's own endpoints, which
+    /// would make packets loop.
+    pub(super) fn endpoint_loop_conflict(
+        &self,
+        request: &AddressRequest,
+        ip: IpAddr,
+    ) -> Option<AllocationError> {
+        request.ports.iter().find_map(|(name, &(port, _))| {
             let addr = SocketAddr::new(ip, port);
             let service = self.desired.services.get(name)?;
-            let own = service.endpoints.contains_key(&addr);
-            own.then_some(Refusal::Circle(addr))
+            let is_own_endpoint = service.endpoints.contains_key(&addr);
+            is_own_endpoint.then_some(AllocationError::EndpointLoop(addr))
         })
     }
 }
 
-/// The terms on which a balancer shares its addresses: all that [`apart`] compares.
-pub(super) fn terms(balancer: &Balancer) -> String {
-    let Balancer {
+/// Serializes the properties of a Service that [`reason_cannot_share`] compares: sharing key,
+/// backend key and ports.
+pub(super) fn sharing_fingerprint(request: &AddressRequest) -> String {
+    let AddressRequest {
         sharing_key,
         backend_key,
         ports,
         ..
-    } = balancer;
+    } = request;
     let ports: BTreeSet<_> = ports.values().collect();
     let ports = ports
         .iter()
@@ -164,22 +193,30 @@ pub(super) fn terms(balancer: &Balancer) -> String {
     format!("{key} {backend_key} {}", ports.join(","))
 }
 
-/// Why two balancers may not share an address, if so.
-pub(super) fn apart(one: &Balancer, other: &Balancer) -> Option<String> {
+/// Returns the reason why two Services may not share an address, or `None` if they may.
+pub(super) fn reason_cannot_share(
+    first: &AddressRequest,
+    second: &AddressRequest,
+) -> Option<String> {
     let keys = (
-        one.sharing_key.as_deref().unwrap_or_default(),
-        other.sharing_key.as_deref().unwrap_or_default(),
+        first.sharing_key.as_deref().unwrap_or_default(),
+        second.sharing_key.as_deref().unwrap_or_default(),
     );
     if keys.0.is_empty() || keys.0 != keys.1 {
-        let why = "they do not have the same annotation metallb.io/allow-shared-ip";
-        return Some(why.to_owned());
+        let reason = "they do not have the same annotation metallb.io/allow-shared-ip";
+        return Some(reason.to_owned());
     }
-    if one.backend_key != other.backend_key {
-        let why = "with externalTrafficPolicy Local, only Services with the same pods can share an \
+    if first.backend_key != second.backend_key {
+        let reason = "with externalTrafficPolicy Local, only Services with the same pods can share an \
                    address";
-        return Some(why.to_owned());
+        return Some(reason.to_owned());
     }
-    let mut ports = one.ports.values();
-    let both = ports.find(|port| other.ports.values().any(|it| it == *port));
-    both.map(|(port, protocol)| format!("both have port {port}/{protocol}"))
+    let mut ports = first.ports.values();
+    let common_port = ports.find(|port| {
+        second
+            .ports
+            .values()
+            .any(|second_port| second_port == *port)
+    });
+    common_port.map(|(port, protocol)| format!("both have port {port}/{protocol}"))
 }

@@ -1,4 +1,4 @@
-//! The allocations that are known, in a form that nodes can exchange in any order.
+//! The replicated record of address allocations: a CRDT that nodes can merge in any order.
 
 use std::{
     cmp::Reverse,
@@ -6,72 +6,76 @@ use std::{
     net::IpAddr,
 };
 
-use lb_model::BalancerName;
+use lb_model::LoadBalancerName;
 use serde::{Deserialize, Serialize};
 
-use super::choose::Choice;
+use super::choose::SelectedAddresses;
 
-/// So many allocations that were given up are remembered; of more, the latest.
-pub const REMEMBERED: usize = 512;
+/// The maximum number of released allocations that the ledger retains. The oldest are pruned first.
+pub const MAX_RELEASED_ENTRIES: usize = 512;
 
-/// A change by a node that sees most of the others counts for so many changes by one that does not:
-/// what a node gives out while it is cut off gives way to what the others have done meanwhile.
-const QUORUM: u64 = 1 << 20;
+/// The generation step for a change made with quorum; a change without quorum adds only 1.
+/// Allocations made in a minority partition therefore lose to the majority's when the ledgers
+/// merge.
+const QUORUM_GENERATION_STEP: u64 = 1 << 20;
 
-/// Who was given which addresses, as far as a node knows.
+/// The address allocations that a node knows of, with one entry for each Service.
 ///
-/// One entry a balancer. Of two entries of the same balancer one wins, whichever is seen
-/// first ([`Entry::wins_over`]), so [`Ledger::merge`] is a join: nodes that have seen the
-/// same ledgers hold the same one. Where two balancers hold one address, both stay in the
-/// ledger; [`assign`](super::assign()) gives it to the older one.
+/// [`LedgerEntry::wins_over`] picks the same winner among two entries for a Service in any order,
+/// so [`Ledger::merge`] is a CRDT join: nodes that have merged the same ledgers hold equal ledgers.
+/// If two Services hold the same address, both entries stay in the ledger, and
+/// [`assign`](super::assign()) leaves the address with the older one.
 ///
-/// Equal ledgers say the same of every balancer.
+/// Equality compares only the entries.
 #[derive(Clone, Debug, Default, Eq, Serialize, Deserialize)]
 pub struct Ledger {
-    /// The largest stamp so far.
+    /// The logical (Lamport) clock: the largest entry timestamp seen so far.
     clock: u64,
-    /// The largest generation of all entries that were forgotten.
+    /// The largest generation among all pruned entries.
     #[serde(default)]
-    forgotten: u64,
-    entries: BTreeMap<BalancerName, Entry>,
+    #[serde(rename = "forgotten")]
+    max_pruned_generation: u64,
+    entries: BTreeMap<LoadBalancerName, LedgerEntry>,
 }
 
-/// What a balancer was given.
+/// The addresses that are, or last were, allocated to one Service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry {
-    /// Counts the changes to this entry, those of a quorum by [`QUORUM`]: who made one had seen
-    /// those before.
+pub struct LedgerEntry {
+    /// The entry's version. Each change increments it, and a change with quorum raises it to the
+    /// next multiple of [`QUORUM_GENERATION_STEP`].
     generation: u64,
-    /// When it was given, or given up, by the ledger's clock. Of two who hold one address
-    /// the one with the smaller stamp keeps it.
-    pub stamp: u64,
-    /// At most one of each family.
+    /// The ledger's logical time at the allocation or release. If two Services hold the same
+    /// address, the one with the smaller timestamp keeps it.
+    #[serde(rename = "stamp")]
+    pub timestamp: u64,
+    /// The allocated addresses, at most one for each IP family.
     pub addresses: BTreeSet<IpAddr>,
-    /// Where they are from.
+    /// The name of the pool that the addresses were allocated from.
     pub pool: String,
-    /// Whether it was given up: the addresses are free, and remembered in case the
-    /// balancer comes back.
+    /// Whether the addresses have been released. They are then free, but the entry remains so that
+    /// a returning Service can get them back.
     pub released: bool,
-    /// On which terms it shares them (`holdings::terms`), as far as that is known: who has changed
-    /// these gives way to who has not.
+    /// The Service's sharing key, backend key and ports when the entry was written; empty if
+    /// unknown. In a sharing conflict, the Service that has changed them loses the address.
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub(super) terms: String,
+    #[serde(rename = "terms")]
+    pub(super) sharing_fingerprint: String,
 }
 
-impl Entry {
-    /// A change that was made knowing of another is the newer one. Where two authorities
-    /// changed the same without knowing of each other, what is in use wins, then what was
-    /// given first, then the lower address.
+impl LedgerEntry {
+    /// Returns whether this entry replaces `other` in a merge. The higher generation wins. Between
+    /// concurrent changes, an active entry beats a released one, then the earlier allocation wins,
+    /// then the lower address.
     fn wins_over(&self, other: &Self) -> bool {
-        let rank = |it: &Self| {
+        let rank = |entry: &Self| {
             (
-                Reverse(it.generation),
-                it.released,
-                it.stamp,
-                it.addresses.clone(),
-                it.pool.clone(),
-                // Nodes of former versions leave them out.
-                Reverse(it.terms.clone()),
+                Reverse(entry.generation),
+                entry.released,
+                entry.timestamp,
+                entry.addresses.clone(),
+                entry.pool.clone(),
+                // Prefer an entry with a fingerprint, because older Naru versions omit it.
+                Reverse(entry.sharing_fingerprint.clone()),
             )
         };
         rank(self) < rank(other)
@@ -85,131 +89,147 @@ impl PartialEq for Ledger {
 }
 
 impl Ledger {
-    /// Takes over what another ledger knows better. Says whether anything changed.
+    /// Merges another ledger into this one, keeping the winning entry for each Service. Returns
+    /// whether any entry changed.
     ///
-    /// Commutative, associative and idempotent.
+    /// The operation is commutative, associative and idempotent.
     pub fn merge(&mut self, other: &Self) -> bool {
         self.clock = self.clock.max(other.clock);
-        self.forgotten = self.forgotten.max(other.forgotten);
+        self.max_pruned_generation = self.max_pruned_generation.max(other.max_pruned_generation);
         let mut changed = false;
-        for (name, theirs) in &other.entries {
-            changed |= self.hear(name, theirs);
+        for (name, incoming) in &other.entries {
+            changed |= self.merge_entry(name, incoming);
         }
         changed
     }
 
-    /// The same for one entry.
-    pub(super) fn hear(&mut self, name: &BalancerName, theirs: &Entry) -> bool {
-        self.clock = self.clock.max(theirs.stamp);
-        let known = self.entries.get(name);
-        let new = known.is_none_or(|ours| theirs.wins_over(ours));
-        if new {
-            self.entries.insert(name.clone(), theirs.clone());
+    /// Merges a single entry into the ledger. Returns whether it was stored.
+    pub(super) fn merge_entry(&mut self, name: &LoadBalancerName, incoming: &LedgerEntry) -> bool {
+        self.clock = self.clock.max(incoming.timestamp);
+        let existing = self.entries.get(name);
+        let wins = existing.is_none_or(|existing| incoming.wins_over(existing));
+        if wins {
+            self.entries.insert(name.clone(), incoming.clone());
         }
-        new
+        wins
     }
 
-    /// The entries, by name.
-    pub fn entries(&self) -> impl Iterator<Item = (&BalancerName, &Entry)> {
+    /// Returns all entries, both active and released, ordered by Service name.
+    pub fn entries(&self) -> impl Iterator<Item = (&LoadBalancerName, &LedgerEntry)> {
         self.entries.iter()
     }
 
-    /// What a balancer was given last.
-    pub fn get(&self, name: &BalancerName) -> Option<&Entry> {
+    /// Returns a Service's latest allocation, whether active or released.
+    pub fn get(&self, name: &LoadBalancerName) -> Option<&LedgerEntry> {
         self.entries.get(name)
     }
 
-    /// Removes a balancer's entry, so that the addresses in its status count again.
-    pub fn remove(&mut self, name: &BalancerName) {
+    /// Removes a Service's entry, so that the next allocation starts from the addresses in its
+    /// status.
+    pub fn remove(&mut self, name: &LoadBalancerName) {
         self.entries.remove(name);
     }
 
-    /// The entries in use, the oldest first, and last those that somebody changed who was cut off.
-    pub(super) fn live(&self) -> Vec<(&BalancerName, &Entry)> {
-        let mut live: Vec<_> = self.entries().filter(|(_, it)| !it.released).collect();
-        live.sort_by_key(|(name, it)| (it.generation % QUORUM != 0, it.stamp, *name));
-        live
+    /// Returns the entries that are not released, oldest first. Entries that were last changed
+    /// without quorum come after all others.
+    pub(super) fn active_entries(&self) -> Vec<(&LoadBalancerName, &LedgerEntry)> {
+        let mut active: Vec<_> = self
+            .entries()
+            .filter(|(_, entry)| !entry.released)
+            .collect();
+        active.sort_by_key(|(name, entry)| {
+            (
+                entry.generation % QUORUM_GENERATION_STEP != 0,
+                entry.timestamp,
+                *name,
+            )
+        });
+        active
     }
 
-    /// The addresses that a balancer gave up last.
-    pub(super) fn remembered(&self, name: &BalancerName) -> Option<&Entry> {
-        self.get(name).filter(|it| it.released)
+    /// Returns a Service's entry if its addresses have been released.
+    pub(super) fn released_entry(&self, name: &LoadBalancerName) -> Option<&LedgerEntry> {
+        self.get(name).filter(|entry| entry.released)
     }
 
-    /// Notes that a balancer has these addresses from now on.
-    pub(super) fn give(
+    /// Records a new allocation for a Service, with the next logical timestamp.
+    pub(super) fn record_allocation(
         &mut self,
-        name: &BalancerName,
-        (addresses, pool): Choice,
-        terms: String,
-        quorum: bool,
+        name: &LoadBalancerName,
+        (addresses, pool): SelectedAddresses,
+        sharing_fingerprint: String,
+        has_quorum: bool,
     ) {
         self.clock = self.clock.saturating_add(1);
-        let entry = Entry {
-            generation: self.next_generation(name, quorum),
-            stamp: self.clock,
+        let entry = LedgerEntry {
+            generation: self.next_generation(name, has_quorum),
+            timestamp: self.clock,
             addresses,
             pool,
             released: false,
-            terms,
+            sharing_fingerprint,
         };
         self.entries.insert(name.clone(), entry);
     }
 
-    /// Notes that a balancer that has addresses has others of them from now on: those that
-    /// stay are as old as they were.
-    pub(super) fn amend(
+    /// Updates the addresses, pool and sharing fingerprint of an existing allocation. Keeps its
+    /// timestamp, so the allocation keeps its seniority.
+    pub(super) fn update_allocation(
         &mut self,
-        name: &BalancerName,
-        (addresses, pool): Choice,
-        terms: String,
-        quorum: bool,
+        name: &LoadBalancerName,
+        (addresses, pool): SelectedAddresses,
+        sharing_fingerprint: String,
+        has_quorum: bool,
     ) {
-        let generation = self.next_generation(name, quorum);
+        let generation = self.next_generation(name, has_quorum);
         if let Some(entry) = self.entries.get_mut(name) {
             entry.generation = generation;
             entry.addresses = addresses;
             entry.pool = pool;
-            entry.terms = terms;
+            entry.sharing_fingerprint = sharing_fingerprint;
         }
     }
 
-    /// Frees what a balancer has, and remembers it.
-    pub(super) fn release(&mut self, name: &BalancerName, quorum: bool) {
-        let generation = self.next_generation(name, quorum);
+    /// Marks a Service's addresses as released. The entry remains, so that the Service can get them
+    /// back.
+    pub(super) fn release(&mut self, name: &LoadBalancerName, has_quorum: bool) {
+        let generation = self.next_generation(name, has_quorum);
         self.clock = self.clock.saturating_add(1);
         if let Some(entry) = self.entries.get_mut(name) {
             entry.generation = generation;
-            entry.stamp = self.clock;
+            entry.timestamp = self.clock;
             entry.released = true;
         }
     }
 
-    /// Forgets all but the latest [`REMEMBERED`] of the allocations that were given up.
+    /// Removes all but the newest [`MAX_RELEASED_ENTRIES`] released entries.
     ///
-    /// A node that still remembers one that is forgotten brings it back by merging, and
-    /// forgets it in its turn: every node does so by the same rule.
-    pub(super) fn forget(&mut self) {
-        let released = self.entries().filter(|(_, it)| it.released);
+    /// A merge from a node that still has a pruned entry restores it temporarily. Every node prunes
+    /// by the same rule, so the ledgers converge.
+    pub(super) fn prune_released(&mut self) {
+        let released = self.entries().filter(|(_, entry)| entry.released);
         let mut released: Vec<_> = released
-            .map(|(name, it)| (Reverse(it.stamp), name.clone()))
+            .map(|(name, entry)| (Reverse(entry.timestamp), name.clone()))
             .collect();
         released.sort();
-        for (_, name) in released.into_iter().skip(REMEMBERED) {
+        for (_, name) in released.into_iter().skip(MAX_RELEASED_ENTRIES) {
             let entry = self.entries.remove(&name);
-            let generation = entry.map_or(0, |it| it.generation);
-            self.forgotten = self.forgotten.max(generation);
+            let generation = entry.map_or(0, |entry| entry.generation);
+            self.max_pruned_generation = self.max_pruned_generation.max(generation);
         }
     }
 
-    /// A node that was away may still have an entry that is forgotten here: a new one of the same
-    /// name comes after it.
-    fn next_generation(&self, name: &BalancerName, quorum: bool) -> u64 {
-        let known = self.entries.get(name);
-        let known = known.map_or(self.forgotten, |it| it.generation);
-        match quorum {
-            true => (known / QUORUM).saturating_add(1).saturating_mul(QUORUM),
-            false => known.saturating_add(1),
+    /// Returns the generation for the next change to a Service's entry. A new entry starts above
+    /// all pruned generations, so that it beats a pruned entry that a returning node may still
+    /// have.
+    fn next_generation(&self, name: &LoadBalancerName, has_quorum: bool) -> u64 {
+        let entry = self.entries.get(name);
+        let current = entry.map_or(self.max_pruned_generation, |entry| entry.generation);
+        match has_quorum {
+            true => (current / QUORUM_GENERATION_STEP)
+                .saturating_add(1)
+                .saturating_mul(QUORUM_GENERATION_STEP),
+            false => current.saturating_add(1),
         }
     }
 }

@@ -1,10 +1,11 @@
-//! Addresses for Services of type LoadBalancer, out of pools.
+//! IP address management: allocates addresses from pools to Services of type LoadBalancer.
 //!
-//! Pure: no I/O, no clock. What was given is in a [`Ledger`]; [`assign()`] makes of it and of
-//! what is wanted the services with their addresses, and the ledger after that. One node, the
-//! [`Authority`], gives addresses out and takes them back; the others go by its ledger. In a
-//! cluster that is the controller, and all nodes go by what it wrote into the Services. What
-//! somebody has, stays with them as long as they may have it.
+//! This module does no I/O and reads no clock. A [`Ledger`] records the allocations. [`assign()`]
+//! takes the ledger and the desired state, and returns the Services with their addresses and the
+//! updated ledger. One node, the [`Allocator`], allocates and releases addresses; the other nodes
+//! use its ledger. In Kubernetes the controller is the allocator, and all nodes use the addresses
+//! that it writes to the Services' status. A Service keeps its addresses for as long as they remain
+//! valid for it.
 
 mod choose;
 mod dhcp;
@@ -24,164 +25,190 @@ use std::{
 };
 
 use lb_common::Family;
-use lb_model::{BalancerName, Desired, Frontend, ServiceName};
+use lb_model::{DesiredState, Frontend, LoadBalancerName, ServiceName};
 
 pub use self::{
-    dhcp::Lessee,
-    error::Refusal,
-    gossip::{Heard, NoEntry, Told},
+    dhcp::DhcpClientConfig,
+    error::AllocationError,
+    gossip::{GossipedAllocations, InvalidGossipEntry, PeerAllocations},
     lease::DhcpLease,
-    ledger::{Entry, Ledger, REMEMBERED},
-    usage::{Count, PoolUse, usage},
+    ledger::{Ledger, LedgerEntry, MAX_RELEASED_ENTRIES},
+    usage::{AddressCount, PoolUsage, pool_usage},
 };
 
-/// Who gives addresses out.
+/// The party that is responsible for allocating and releasing addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Authority<'a> {
-    /// This node, alone.
-    This,
-    /// This node, beside others.
-    Among {
-        /// What the others want: what that has is not given up because this node does not know of
-        /// it.
-        wanted: &'a BTreeSet<BalancerName>,
-        /// Whether this node sees most of those that there are.
-        quorum: bool,
+pub enum Allocator<'a> {
+    /// This process allocates, and has no peers to coordinate with.
+    Standalone,
+    /// This node allocates on behalf of a gossip cluster.
+    GossipLeader {
+        /// The Services that are configured on other nodes. Their addresses are not released merely
+        /// because this node lacks their configuration.
+        configured_on_peers: &'a BTreeSet<LoadBalancerName>,
+        /// Whether this node can reach a majority of the cluster's nodes.
+        has_quorum: bool,
     },
-    /// The node of this name.
-    Other(&'a str),
-    /// The source itself: what it says that a balancer was given counts, where a pool has it.
-    Source,
+    /// Another node, with this name, allocates. This node only follows the ledger.
+    OtherNode(&'a str),
+    /// The Kubernetes controller allocates. This node uses the addresses in each Service's status,
+    /// provided that they belong to a pool.
+    ServiceStatus,
 }
 
-impl Authority<'_> {
-    /// Whether it is this node.
-    pub fn is_this(self) -> bool {
-        matches!(self, Self::This | Self::Among { .. })
+impl Allocator<'_> {
+    /// Returns whether this process is the one that allocates addresses.
+    pub fn is_local(self) -> bool {
+        matches!(self, Self::Standalone | Self::GossipLeader { .. })
     }
 
-    /// Whether what it does counts before what others do who are cut off.
+    /// Returns whether this allocator's changes take precedence over those made in a minority
+    /// partition.
     fn has_quorum(self) -> bool {
-        !matches!(self, Self::Among { quorum: false, .. })
+        !matches!(
+            self,
+            Self::GossipLeader {
+                has_quorum: false,
+                ..
+            }
+        )
     }
 }
 
-/// Services with their addresses.
+/// The result of address allocation: the addresses of each Service, the errors, and the updated
+/// ledger.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Assignment {
-    /// What is wanted, with the frontends that the addresses make. Services that nobody
-    /// reaches without them are left out.
-    pub desired: Desired,
-    /// Who has which addresses; every balancer is here or in `refused`, but for those that
-    /// ask for nothing where there are no pools.
-    pub addresses: BTreeMap<BalancerName, BTreeSet<IpAddr>>,
-    /// What is known from now on.
+    /// The desired state, with a frontend added for each allocated address. Services that are left
+    /// without any frontend are omitted.
+    pub desired: DesiredState,
+    /// The addresses of each LoadBalancer Service. Every such Service is either here or in
+    /// `errors`, except for Services that request no address while no pool exists.
+    pub addresses: BTreeMap<LoadBalancerName, BTreeSet<IpAddr>>,
+    /// The ledger after this allocation, to pass to the next one.
     pub ledger: Ledger,
-    /// Who has none, and why.
-    pub refused: BTreeMap<BalancerName, Refusal>,
-    /// Who has one and needs another, and why there is none.
-    pub lacking: BTreeMap<BalancerName, Refusal>,
-    /// External and cluster IPs that are not served, because they had been given to others.
-    pub displaced: BTreeSet<Displaced>,
-    /// What was given and taken, for the log.
-    pub changes: Vec<Change>,
+    /// The Services that have no address, each with the reason.
+    pub errors: BTreeMap<LoadBalancerName, AllocationError>,
+    /// The dual-stack Services that have only one of their two addresses, each with the reason.
+    pub second_family_errors: BTreeMap<LoadBalancerName, AllocationError>,
+    /// The external and cluster IPs that are not served because their address was already allocated
+    /// to another Service.
+    pub displaced_frontends: BTreeSet<DisplacedFrontend>,
+    /// The allocations and releases that this run made, for logging.
+    pub changes: Vec<AllocationChange>,
 }
 
-/// An external or cluster IP that came later than the one who was given it.
+/// An external or cluster IP that is not served because its address was already allocated to
+/// another Service.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 #[error(
     "{service}: its external or cluster IP {frontend} is not served, because another Service was \
      given that address before; remove it, or give the other Service another address"
 )]
-pub struct Displaced {
-    /// Whose.
+pub struct DisplacedFrontend {
+    /// The service that declares the external or cluster IP.
     pub service: ServiceName,
-    /// It.
+    /// The address, port and protocol that are not served.
     pub frontend: Frontend,
 }
 
-/// What an authority changed.
+/// An allocation or release of addresses for one Service.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Change {
-    /// Whose addresses.
-    pub name: BalancerName,
-    /// Which ones.
+pub struct AllocationChange {
+    /// The name of the Service whose addresses changed.
+    pub name: LoadBalancerName,
+    /// The addresses that were allocated or released.
     pub addresses: BTreeSet<IpAddr>,
-    /// Why they were taken away; `None` where they were given.
-    pub why: Option<Refusal>,
+    /// The reason for a release. `None` for an allocation.
+    pub release_reason: Option<AllocationError>,
 }
 
-impl fmt::Display for Change {
+impl fmt::Display for AllocationChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
             name,
             addresses,
-            why,
+            release_reason,
         } = self;
         let addresses: Vec<_> = addresses.iter().map(ToString::to_string).collect();
         let addresses = addresses.join(", ");
-        match why {
+        match release_reason {
             None => write!(f, "{name} gets {addresses}"),
-            Some(why) => write!(f, "{name} loses {addresses}: {why}"),
+            Some(reason) => write!(f, "{name} loses {addresses}: {reason}"),
         }
     }
 }
 
-/// Works out who has which address. Equal input gives equal output, and a second run with
-/// the ledger of the first changes nothing.
-pub fn assign(desired: &Desired, ledger: &Ledger, authority: Authority<'_>) -> Assignment {
-    run::run(desired, ledger, authority)
+/// Computes the addresses of every LoadBalancer Service. The result is deterministic, and a second
+/// run with the resulting ledger changes nothing.
+pub fn assign(desired: &DesiredState, ledger: &Ledger, allocator: Allocator<'_>) -> Assignment {
+    run::run_allocation(desired, ledger, allocator)
 }
 
-/// The DHCP clients that balancers need, by name.
-pub fn lessees(assignment: &Assignment) -> BTreeMap<String, Lessee> {
+/// Returns the DHCP clients that are needed to lease the Services' addresses, by client name.
+pub fn required_dhcp_clients(assignment: &Assignment) -> BTreeMap<String, DhcpClientConfig> {
     let desired = &assignment.desired;
-    if desired.pools.values().all(|it| it.dhcp.is_none()) {
+    if desired
+        .pools
+        .values()
+        .all(|pool| pool.dhcp_interface.is_none())
+    {
         return BTreeMap::new();
     }
-    let chooser = choose::Chooser::new(desired);
-    let lessees = desired.balancers.iter().filter_map(|(name, balancer)| {
-        let has = assignment.addresses.get(name).into_iter().flatten();
-        let known = has.chain(&balancer.requested).min().copied();
-        let wish = match known {
-            Some(IpAddr::V4(ip)) => Some(ip),
-            Some(_) if !balancer.families.contains(&Family::V4) => return None,
-            _ => None,
-        };
-        let (pool_name, pool) = match known {
-            Some(ip) => desired.pools.iter().find(|(_, it)| it.contains(ip))?,
-            None => desired.pools.get_key_value(chooser.by_dhcp(balancer)?)?,
-        };
-        let lessee = Lessee {
-            interface: pool.dhcp.clone()?,
-            pool: pool.clone(),
-            wish,
-        };
-        Some((dhcp::client(pool_name, name, balancer), lessee))
-    });
-    lessees.collect()
+    let chooser = choose::AddressSelector::new(desired);
+    let clients = desired
+        .address_requests
+        .iter()
+        .filter_map(|(name, request)| {
+            let allocated = assignment.addresses.get(name).into_iter().flatten();
+            let known_ip = allocated.chain(&request.requested_addresses).min().copied();
+            let requested_ip = match known_ip {
+                Some(IpAddr::V4(ip)) => Some(ip),
+                Some(_) if !request.families.contains(&Family::V4) => return None,
+                _ => None,
+            };
+            let (pool_name, pool) = match known_ip {
+                Some(ip) => desired.pools.iter().find(|(_, pool)| pool.contains(ip))?,
+                None => desired
+                    .pools
+                    .get_key_value(chooser.dhcp_pool_for(request)?)?,
+            };
+            let client = DhcpClientConfig {
+                interface: pool.dhcp_interface.clone()?,
+                pool: pool.clone(),
+                requested_ip,
+            };
+            Some((dhcp::client_name(pool_name, name, request), client))
+        });
+    clients.collect()
 }
 
 impl Assignment {
-    /// Goes over to what is wanted `now` where nobody's addresses can be others by it: where that
-    /// differs from what is assigned here, which `before` was wanted of, in endpoints alone that
-    /// have no address of a pool. False where all is to be worked out anew.
-    pub fn follow(&mut self, before: &Desired, now: &Desired) -> bool {
-        let Some(changes) = now.endpoint_changes(before) else {
+    /// Updates the assignment incrementally from the desired state `previous`, for which it was
+    /// computed, to `current`. Returns `false`, and a full [`assign()`] is needed, unless the two
+    /// differ only in endpoints and no endpoint of a changed service has a pool address.
+    pub fn try_update_endpoints(
+        &mut self,
+        previous: &DesiredState,
+        current: &DesiredState,
+    ) -> bool {
+        let Some(changes) = current.endpoint_changes(previous) else {
             return false;
         };
-        let pooled = |addr: &SocketAddr| now.pools.values().any(|it| it.contains(addr.ip()));
+        let is_in_pool =
+            |addr: &SocketAddr| current.pools.values().any(|pool| pool.contains(addr.ip()));
         let mut endpoints = changes
             .iter()
-            .flat_map(|(_, one, other)| one.endpoints.keys().chain(other.endpoints.keys()));
-        if endpoints.any(pooled) {
+            .flat_map(|(_, new, old)| new.endpoints.keys().chain(old.endpoints.keys()));
+        if endpoints.any(is_in_pool) {
             return false;
         }
-        for (name, service, former) in changes {
+        for (name, service, old_service) in changes {
             let services = &mut self.desired.services;
-            if services.get(name) == Some(former) {
-                // Without an address that was given: what is wanted is what is assigned.
-                services.share(name, &now.services);
+            if services.get(name) == Some(old_service) {
+                // Allocation added no frontend to this service, so the desired service can be
+                // shared unchanged.
+                services.insert_shared_from(name, &current.services);
             } else if let Some(assigned) = services.get_mut(name) {
                 assigned.endpoints.clone_from(&service.endpoints);
             }

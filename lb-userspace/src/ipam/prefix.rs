@@ -1,7 +1,7 @@
-//! Pools that follow the prefix of an interface.
+//! Pools whose IPv6 addresses use the current prefix of a network interface.
 //!
-//! They give out suffixes such as `::100`, and the ledger holds those. So a new prefix changes no
-//! assignment: it is taken off before addresses are chosen, and put on afterwards.
+//! These pools allocate suffixes such as `::100`, and the ledger stores the suffixes. The prefix is
+//! stripped before allocation and applied afterwards, so a new prefix changes no allocation.
 
 use std::{
     borrow::Cow,
@@ -9,98 +9,132 @@ use std::{
     net::{IpAddr, Ipv6Addr},
 };
 
-use lb_model::{AddressRange, Balancer, Desired, Pool, is_suffix, prefix_of, with_prefix};
+use lb_model::{
+    AddressRange, AddressRequest, DesiredState, Pool, ipv6_prefix, is_ipv6_suffix, with_ipv6_prefix,
+};
 
-use super::{Refusal, in_use::Holdings};
+use super::{AllocationError, in_use::AddressesInUse};
 
-/// What is wanted, with suffixes in the place of addresses of such pools.
-pub(super) fn take_off(desired: &Desired) -> Cow<'_, Desired> {
-    if desired.pools.values().all(|it| it.prefix_from.is_none()) {
+/// Returns the desired state with the addresses of dynamic-prefix pools replaced by their suffixes.
+pub(super) fn strip_prefixes(desired: &DesiredState) -> Cow<'_, DesiredState> {
+    if desired
+        .pools
+        .values()
+        .all(|pool| pool.prefix_interface.is_none())
+    {
         return Cow::Borrowed(desired);
     }
     let mut relative = desired.clone();
-    for ip in Holdings::of_others(desired) {
-        if let Some((suffix, pool)) = suffix_of(desired, ip)
-            && prefixes(desired, pool).next() == prefix_of(ip)
+    for ip in AddressesInUse::reserved_addresses(desired) {
+        if let Some((suffix, pool)) = find_suffix_and_pool(desired, ip)
+            && usable_prefixes(desired, pool).next() == ipv6_prefix(ip)
         {
-            relative.hosts.insert(suffix);
-            let why = desired.unusable.get(&ip).cloned();
-            relative.unusable.extend(why.map(|why| (suffix, why)));
+            relative.host_addresses.insert(suffix);
+            let reason = desired.unusable_addresses.get(&ip).cloned();
+            relative
+                .unusable_addresses
+                .extend(reason.map(|reason| (suffix, reason)));
         }
     }
-    relative.balancers.change(
-        |_, it| it.given.iter().chain(&it.requested).any(IpAddr::is_ipv6),
-        |_, it| {
-            for ip in it.given.iter_mut().chain(&mut it.requested) {
-                *ip = suffix_of(desired, *ip).map_or(*ip, |(suffix, _)| suffix);
+    relative.address_requests.update_where(
+        |_, request| {
+            request
+                .status_addresses
+                .iter()
+                .chain(&request.requested_addresses)
+                .any(IpAddr::is_ipv6)
+        },
+        |_, request| {
+            for ip in request
+                .status_addresses
+                .iter_mut()
+                .chain(&mut request.requested_addresses)
+            {
+                *ip = find_suffix_and_pool(desired, *ip).map_or(*ip, |(suffix, _)| suffix);
             }
         },
     );
     Cow::Owned(relative)
 }
 
-/// What an assigned address stands for: the one that clients are to use, then those of older prefixes.
-pub(super) fn put_on(
-    desired: &Desired,
-    balancer: &Balancer,
+/// Expands an allocated suffix into full addresses: first in the current prefix, then in older
+/// prefixes. An address from any other pool is returned unchanged.
+pub(super) fn apply_prefixes(
+    desired: &DesiredState,
+    request: &AddressRequest,
     ip: IpAddr,
-) -> Result<Vec<IpAddr>, Refusal> {
-    let Some((_, pool)) = suffix_of(desired, ip) else {
+) -> Result<Vec<IpAddr>, AllocationError> {
+    let Some((_, pool)) = find_suffix_and_pool(desired, ip) else {
         return Ok(vec![ip]);
     };
-    let all: Vec<_> = prefixes(desired, pool)
-        .map(|it| with_prefix(ip, it))
+    let addresses: Vec<_> = usable_prefixes(desired, pool)
+        .map(|prefix| with_ipv6_prefix(ip, prefix))
         .collect();
-    if !all.is_empty() {
-        return Ok(all);
+    if !addresses.is_empty() {
+        return Ok(addresses);
     }
-    // In a cluster only the Service's status keeps the suffix until there is a prefix again.
-    let mut given = balancer.given.iter();
-    let last = given.find(|it| with_prefix(**it, Ipv6Addr::UNSPECIFIED) == ip);
-    let none = || Refusal::NoPrefix(pool.prefix_from.clone().unwrap_or_default());
-    last.map(|it| vec![*it]).ok_or_else(none)
+    // No prefix is known, so keep the address in the Service's status. In Kubernetes, the status is
+    // the only persistent record of the suffix.
+    let mut status_ips = request.status_addresses.iter();
+    let last =
+        status_ips.find(|status_ip| with_ipv6_prefix(**status_ip, Ipv6Addr::UNSPECIFIED) == ip);
+    let no_prefix = || AllocationError::NoPrefix(pool.prefix_interface.clone().unwrap_or_default());
+    last.map(|status_ip| vec![*status_ip]).ok_or_else(no_prefix)
 }
 
-/// A pool with its suffixes in the current prefix, and with its other addresses that are `served`.
-pub(super) fn resolve(desired: &Desired, pool: &Pool, served: &BTreeSet<IpAddr>) -> Pool {
+/// Returns a copy of `pool` with its suffix ranges placed in the current prefix. The pool's
+/// `served` addresses in older prefixes are marked as deprecated.
+pub(super) fn resolve_pool(desired: &DesiredState, pool: &Pool, served: &BTreeSet<IpAddr>) -> Pool {
     let mut resolved = pool.clone();
-    if let Some(current) = prefixes(desired, pool).next() {
-        for range in resolved.ranges.iter_mut().filter(|it| is_suffix(it.first)) {
-            *range = moved(range, current);
+    if let Some(current) = usable_prefixes(desired, pool).next() {
+        for range in resolved
+            .ranges
+            .iter_mut()
+            .filter(|range| is_ipv6_suffix(range.first))
+        {
+            *range = range_with_prefix(range, current);
         }
     }
-    if pool.prefix_from.is_some() {
-        let own = |ip| suffix_of(desired, ip).is_some_and(|(it, _)| pool.contains(it));
+    if pool.prefix_interface.is_some() {
+        let is_from_pool =
+            |ip| find_suffix_and_pool(desired, ip).is_some_and(|(suffix, _)| pool.contains(suffix));
         let older = served
             .iter()
-            .filter(|ip| own(**ip) && !resolved.contains(**ip));
-        resolved.deprecated = older.copied().collect();
+            .filter(|ip| is_from_pool(**ip) && !resolved.contains(**ip));
+        resolved.deprecated_addresses = older.copied().collect();
     }
     resolved
 }
 
-/// The suffix of an address and its pool, unless a fixed range has the address.
-fn suffix_of(desired: &Desired, ip: IpAddr) -> Option<(IpAddr, &Pool)> {
-    let suffix = prefix_of(ip).map(|_| with_prefix(ip, Ipv6Addr::UNSPECIFIED))?;
+/// Returns the suffix of `ip` and the dynamic-prefix pool that contains it. Returns `None` if a
+/// static range contains the full address.
+fn find_suffix_and_pool(desired: &DesiredState, ip: IpAddr) -> Option<(IpAddr, &Pool)> {
+    let suffix = ipv6_prefix(ip).map(|_| with_ipv6_prefix(ip, Ipv6Addr::UNSPECIFIED))?;
     let pools = || desired.pools.values();
-    let pool = pools().find(|it| it.prefix_from.is_some() && it.contains(suffix))?;
-    (ip == suffix || !pools().any(|it| it.contains(ip))).then_some((suffix, pool))
+    let pool = pools().find(|pool| pool.prefix_interface.is_some() && pool.contains(suffix))?;
+    (ip == suffix || !pools().any(|pool| pool.contains(ip))).then_some((suffix, pool))
 }
 
-/// The prefixes of a pool, less those in which it would overlap a fixed range.
-fn prefixes(desired: &Desired, pool: &Pool) -> impl Iterator<Item = Ipv6Addr> {
-    let interface = pool.prefix_from.iter();
-    let all = interface.filter_map(|it| desired.learned.prefixes.get(it));
-    all.flatten().copied().filter(|prefix| {
-        let mut own = pool.ranges.iter().filter(|it| is_suffix(it.first));
-        let fixed = || desired.pools.values().flat_map(|it| &it.ranges);
-        !own.any(|own| fixed().any(|it| it.overlaps(&moved(own, *prefix))))
+/// Returns the prefixes of the pool's interface, except those in which the pool would overlap a
+/// static range.
+fn usable_prefixes(desired: &DesiredState, pool: &Pool) -> impl Iterator<Item = Ipv6Addr> {
+    let interface = pool.prefix_interface.iter();
+    let known = interface.filter_map(|interface| desired.dynamic_addresses.prefixes.get(interface));
+    known.flatten().copied().filter(|prefix| {
+        let mut suffix_ranges = pool
+            .ranges
+            .iter()
+            .filter(|range| is_ipv6_suffix(range.first));
+        let all_ranges = || desired.pools.values().flat_map(|pool| &pool.ranges);
+        !suffix_ranges.any(|suffix_range| {
+            all_ranges().any(|range| range.overlaps(&range_with_prefix(suffix_range, *prefix)))
+        })
     })
 }
 
-fn moved(range: &AddressRange, prefix: Ipv6Addr) -> AddressRange {
+fn range_with_prefix(range: &AddressRange, prefix: Ipv6Addr) -> AddressRange {
     AddressRange {
-        first: with_prefix(range.first, prefix),
-        last: with_prefix(range.last, prefix),
+        first: with_ipv6_prefix(range.first, prefix),
+        last: with_ipv6_prefix(range.last, prefix),
     }
 }

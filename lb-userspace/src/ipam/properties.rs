@@ -1,4 +1,5 @@
-//! What holds whatever services come and go, and in whatever order nodes hear of it.
+//! Property tests of address allocation, for arbitrary sequences of Services and arbitrary orders
+//! of ledger merges.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,24 +8,24 @@ use std::{
 
 use lb_common::{Family, Protocol};
 use lb_model::{
-    AddressRange, Balancer, BalancerName, Condition, Desired, Endpoint, Labels, Pool, Service,
-    ServiceName, TrafficPolicy,
+    AddressRange, AddressRequest, DesiredState, Endpoint, EndpointCondition, Labels,
+    LoadBalancerName, Pool, Service, ServiceName, TrafficPolicy,
 };
 use proptest::prelude::*;
 
-use super::{Assignment, Authority, Ledger, assign, in_use::apart};
+use super::{Allocator, Assignment, Ledger, assign, in_use::reason_cannot_share};
 
 const V4: Family = Family::V4;
 const V6: Family = Family::V6;
 
-fn range(third: u8, size: u8) -> AddressRange {
+fn ipv4_range(third_octet: u8, size: u8) -> AddressRange {
     AddressRange {
-        first: [10, 0, third, 1].into(),
-        last: [10, 0, third, size].into(),
+        first: [10, 0, third_octet, 1].into(),
+        last: [10, 0, third_octet, size].into(),
     }
 }
 
-fn pool(ranges: Vec<AddressRange>) -> Pool {
+fn auto_assign_pool(ranges: Vec<AddressRange>) -> Pool {
     Pool {
         ranges,
         auto_assign: true,
@@ -35,8 +36,8 @@ fn pool(ranges: Vec<AddressRange>) -> Pool {
     }
 }
 
-/// One of eight services by number, with what it may ask for.
-fn balancer() -> impl Strategy<Value = (BalancerName, Balancer)> {
+/// Generates one of eight LoadBalancer Services, with a random address request.
+fn arb_address_request() -> impl Strategy<Value = (LoadBalancerName, AddressRequest)> {
     let families = prop_oneof![
         Just(vec![]),
         Just(vec![V4]),
@@ -54,86 +55,100 @@ fn balancer() -> impl Strategy<Value = (BalancerName, Balancer)> {
             let name = format!("ns/s{number}");
             let ports =
                 BTreeMap::from([(ServiceName(format!("{name}:{port}")), (port, Protocol::Tcp))]);
-            let balancer = Balancer {
+            let request = AddressRequest {
                 namespace: "ns".into(),
                 namespace_labels: Labels::new(),
                 labels: Labels::new(),
-                requested: requested
+                requested_addresses: requested
                     .map(|last| [10, 0, 0, last].into())
                     .into_iter()
                     .collect(),
-                pool: None,
-                given: Vec::new(),
+                requested_pool: None,
+                status_addresses: Vec::new(),
                 families,
-                one_family_will_do,
+                prefer_dual_stack: one_family_will_do,
                 sharing_key,
                 backend_key: String::new(),
                 external_policy: TrafficPolicy::Cluster,
                 ports,
             };
-            (BalancerName(name), balancer)
+            (LoadBalancerName(name), request)
         },
     )
 }
 
-/// Some services, and two pools with fewer addresses than may be asked for.
-pub(super) fn desired() -> impl Strategy<Value = Desired> {
+/// Generates a desired state with up to seven Services and two pools, which are small enough to run
+/// out of addresses.
+pub(super) fn arb_desired() -> impl Strategy<Value = DesiredState> {
     let v6 = AddressRange {
         first: [0xfd00, 0, 0, 0, 0, 0, 0, 1].into(),
         last: [0xfd00, 0, 0, 0, 0, 0, 0, 3].into(),
     };
-    let some = prop::collection::vec(balancer(), 0..8);
-    (some, 1..5_u8, 1..3_u8).prop_map(move |(balancers, first, second)| {
+    let requests = prop::collection::vec(arb_address_request(), 0..8);
+    (requests, 1..5_u8, 1..3_u8).prop_map(move |(balancers, first, second)| {
         let balancers: BTreeMap<_, _> = balancers.into_iter().collect();
-        let ports = balancers.values().flat_map(|it| it.ports.keys());
+        let ports = balancers.values().flat_map(|request| request.ports.keys());
         let services = ports.map(|name| (name.clone(), Service::default()));
-        Desired {
+        DesiredState {
             services: services.collect(),
             pools: BTreeMap::from([
-                ("a".to_owned(), pool(vec![range(0, first), v6])),
-                ("b".to_owned(), pool(vec![range(1, second)])),
+                (
+                    "a".to_owned(),
+                    auto_assign_pool(vec![ipv4_range(0, first), v6]),
+                ),
+                (
+                    "b".to_owned(),
+                    auto_assign_pool(vec![ipv4_range(1, second)]),
+                ),
             ]),
-            balancers: balancers.into_iter().collect(),
-            ..Desired::default()
+            address_requests: balancers.into_iter().collect(),
+            ..DesiredState::default()
         }
     })
 }
 
-fn this(desired: &Desired, ledger: &Ledger) -> Assignment {
-    assign(desired, ledger, Authority::This)
+fn assign_standalone(desired: &DesiredState, ledger: &Ledger) -> Assignment {
+    assign(desired, ledger, Allocator::Standalone)
 }
 
-/// A ledger that some history has made.
-fn ledger() -> impl Strategy<Value = Ledger> {
-    prop::collection::vec(desired(), 0..5).prop_map(|history| {
+/// Generates a ledger by allocating for a random sequence of desired states.
+fn arb_ledger() -> impl Strategy<Value = Ledger> {
+    prop::collection::vec(arb_desired(), 0..5).prop_map(|history| {
         history.iter().fold(Ledger::default(), |ledger, desired| {
-            this(desired, &ledger).ledger
+            assign_standalone(desired, &ledger).ledger
         })
     })
 }
 
-fn merged(ledgers: &[&Ledger]) -> Ledger {
-    let mut all = Ledger::default();
+fn merge_all(ledgers: &[&Ledger]) -> Ledger {
+    let mut merged = Ledger::default();
     for ledger in ledgers {
-        all.merge(ledger);
+        merged.merge(ledger);
     }
-    all
+    merged
 }
 
-/// No two services have one address that they may not share.
-pub(super) fn disjoint(desired: &Desired, assignment: &Assignment) -> Result<(), TestCaseError> {
-    for (one, addresses) in &assignment.addresses {
-        for (other, others) in &assignment.addresses {
-            if one < other && !addresses.is_disjoint(others) {
-                let (one, other) = (&desired.balancers[one], &desired.balancers[other]);
-                prop_assert_eq!(apart(one, other), None);
+/// Checks that Services have the same address only if they may share it, and that no frontend
+/// occurs twice.
+pub(super) fn check_no_address_conflicts(
+    desired: &DesiredState,
+    assignment: &Assignment,
+) -> Result<(), TestCaseError> {
+    for (first, addresses) in &assignment.addresses {
+        for (second, second_addresses) in &assignment.addresses {
+            if first < second && !addresses.is_disjoint(second_addresses) {
+                let (first, second) = (
+                    &desired.address_requests[first],
+                    &desired.address_requests[second],
+                );
+                prop_assert_eq!(reason_cannot_share(first, second), None);
             }
         }
     }
     let services = assignment.desired.services.values();
-    let frontends: Vec<_> = services.flat_map(|it| &it.frontends).collect();
-    let different: BTreeSet<_> = frontends.iter().collect();
-    prop_assert_eq!(frontends.len(), different.len());
+    let frontends: Vec<_> = services.flat_map(|service| &service.frontends).collect();
+    let distinct: BTreeSet<_> = frontends.iter().collect();
+    prop_assert_eq!(frontends.len(), distinct.len());
     Ok(())
 }
 
@@ -141,13 +156,13 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(512))]
 
     #[test]
-    fn merging_is_commutative_associative_and_idempotent(
-        a in ledger(), b in ledger(), c in ledger()
+    fn ledger_merge_is_commutative_associative_and_idempotent(
+        a in arb_ledger(), b in arb_ledger(), c in arb_ledger()
     ) {
-        prop_assert_eq!(merged(&[&a, &b]), merged(&[&b, &a]));
-        let (mut left, mut right) = (merged(&[&a, &b]), a.clone());
+        prop_assert_eq!(merge_all(&[&a, &b]), merge_all(&[&b, &a]));
+        let (mut left, mut right) = (merge_all(&[&a, &b]), a.clone());
         left.merge(&c);
-        right.merge(&merged(&[&b, &c]));
+        right.merge(&merge_all(&[&b, &c]));
         prop_assert_eq!(&left, &right);
         prop_assert!(!left.merge(&right), "nothing new");
         prop_assert!(!left.merge(&a) && !left.merge(&b) && !left.merge(&c));
@@ -157,27 +172,27 @@ proptest! {
     }
 
     #[test]
-    fn every_service_has_addresses_that_it_may_have_or_a_reason(
-        desired in desired(), ledger in ledger()
+    fn every_service_gets_valid_addresses_or_an_allocation_error(
+        desired in arb_desired(), ledger in arb_ledger()
     ) {
-        let assignment = this(&desired, &ledger);
-        disjoint(&desired, &assignment)?;
-        for (name, balancer) in desired.balancers.iter() {
+        let assignment = assign_standalone(&desired, &ledger);
+        check_no_address_conflicts(&desired, &assignment)?;
+        for (name, request) in desired.address_requests.iter() {
             let Some(addresses) = assignment.addresses.get(name) else {
-                prop_assert!(assignment.refused.contains_key(name));
+                prop_assert!(assignment.errors.contains_key(name));
                 continue;
             };
-            prop_assert!(!assignment.refused.contains_key(name));
+            prop_assert!(!assignment.errors.contains_key(name));
             prop_assert!(!addresses.is_empty());
             let families: BTreeSet<_> = addresses.iter().map(|ip| Family::of(*ip)).collect();
             prop_assert_eq!(families.len(), addresses.len());
-            if !balancer.families.is_empty() {
-                let wanted: BTreeSet<_> = balancer.families.iter().copied().collect();
-                prop_assert!(families.is_subset(&wanted));
-                let lacks = balancer.one_family_will_do || assignment.lacking.contains_key(name);
-                prop_assert!(lacks || families == wanted);
+            if !request.families.is_empty() {
+                let required: BTreeSet<_> = request.families.iter().copied().collect();
+                prop_assert!(families.is_subset(&required));
+                let may_be_incomplete = request.prefer_dual_stack || assignment.second_family_errors.contains_key(name);
+                prop_assert!(may_be_incomplete || families == required);
             }
-            for ip in &balancer.requested {
+            for ip in &request.requested_addresses {
                 prop_assert!(addresses.contains(ip));
             }
             let mut pools = desired.pools.values();
@@ -185,148 +200,151 @@ proptest! {
                 .iter()
                 .all(|ip| pool.ranges.iter().any(|range| range.contains(*ip)))));
         }
-        let again = this(&desired, &assignment.ledger);
+        let again = assign_standalone(&desired, &assignment.ledger);
         prop_assert_eq!(&again.ledger, &assignment.ledger);
         prop_assert_eq!(&again.addresses, &assignment.addresses);
         prop_assert!(again.changes.is_empty());
     }
 
     #[test]
-    fn nothing_moves_when_others_come_and_go(
-        before in desired(), after in desired(), ledger in ledger()
+    fn addresses_are_stable_when_other_services_are_added_or_removed(
+        before in arb_desired(), after in arb_desired(), ledger in arb_ledger()
     ) {
-        let old = this(&before, &ledger);
-        // The same pools, and of both worlds the same services where they are in both.
+        let old = assign_standalone(&before, &ledger);
+        // Use the same pools, and the same definition for each Service that exists in both states.
         let mut mixed = after;
         mixed.pools = before.pools.clone();
-        for (name, balancer) in before.balancers.iter() {
-            let ports = |it: &Balancer| it.ports.keys().cloned().collect::<Vec<_>>();
-            if let Some(other) = mixed.balancers.insert(name.clone(), balancer.clone()) {
-                for port in ports(&other) {
+        for (name, request) in before.address_requests.iter() {
+            let ports = |request: &AddressRequest| request.ports.keys().cloned().collect::<Vec<_>>();
+            if let Some(replaced) = mixed.address_requests.insert(name.clone(), request.clone()) {
+                for port in ports(&replaced) {
                     mixed.services.remove(&port);
                 }
-                for port in ports(balancer) {
+                for port in ports(request) {
                     mixed.services.insert(port, Service::default());
                 }
             } else {
-                mixed.balancers.remove(name);
+                mixed.address_requests.remove(name);
             }
         }
-        let new = this(&mixed, &old.ledger);
-        for name in mixed.balancers.keys().filter(|it| before.balancers.contains_key(*it)) {
+        let new = assign_standalone(&mixed, &old.ledger);
+        for name in mixed.address_requests.keys().filter(|name| before.address_requests.contains_key(*name)) {
             if let Some(addresses) = old.addresses.get(name) {
-                let kept = new.addresses.get(name);
-                prop_assert!(kept.is_some_and(|it| addresses.is_subset(it)), "{name} moved");
+                let current = new.addresses.get(name);
+                prop_assert!(current.is_some_and(|current| addresses.is_subset(current)), "{name} moved");
             }
         }
-        // And back: nobody moves who had stayed, and who finds its address free has it again.
-        let back = this(&before, &new.ledger);
+        // Revert to the first state: the Services that existed throughout keep their addresses.
+        let back = assign_standalone(&before, &new.ledger);
         for (name, addresses) in &new.addresses {
-            if before.balancers.contains_key(name) {
-                let kept = back.addresses.get(name);
-                prop_assert!(kept.is_some_and(|it| addresses.is_subset(it)), "{name} moved");
+            if before.address_requests.contains_key(name) {
+                let current = back.addresses.get(name);
+                prop_assert!(current.is_some_and(|current| addresses.is_subset(current)), "{name} moved");
             }
         }
     }
 
     #[test]
-    fn what_is_followed_is_what_is_assigned_anew(
-        before in desired(),
-        ledger in ledger(),
-        authority in prop::sample::select(vec![Authority::This, Authority::Source]),
-        // Of services by number: in a pool's addresses, or in nobody's.
+    fn incremental_endpoint_update_equals_a_full_assignment(
+        before in arb_desired(),
+        ledger in arb_ledger(),
+        allocator in prop::sample::select(vec![Allocator::Standalone, Allocator::ServiceStatus]),
+        // Each endpoint: service index, third and last octet (inside or outside the pools), and
+        // readiness.
         endpoints in prop::collection::vec((0..8_usize, 0..3_u8, 1..5_u8, any::<bool>()), 0..4),
     ) {
         let (mut before, mut now) = (before.clone(), before);
         let names: Vec<_> = now.services.keys().cloned().collect();
         for (service, third, last, ready) in endpoints {
             let Some(name) = names.get(service) else { continue };
-            // Some go, others come.
-            let world = if last % 2 == 0 { &mut before } else { &mut now };
-            let service = world.services.get_mut(name).expect("a known one");
+            // An endpoint only in the old state is a removal; one only in the new state is an
+            // addition.
+            let state = if last % 2 == 0 { &mut before } else { &mut now };
+            let service = state.services.get_mut(name).expect("the service exists");
             let addr = ([10, 0, third, last], 80).into();
-            let condition = if ready { Condition::Ready } else { Condition::Draining };
+            let condition = if ready { EndpointCondition::Ready } else { EndpointCondition::Draining };
             let endpoint = Endpoint { condition, weight: 1, node: None, name: None, hints: None };
             service.endpoints.insert(addr, endpoint);
         }
-        let mut assignment = assign(&before, &ledger, authority);
-        let anew = assign(&now, &assignment.ledger, authority);
-        if assignment.follow(&before, &now) {
-            prop_assert_eq!(assignment, anew);
+        let mut assignment = assign(&before, &ledger, allocator);
+        let recomputed = assign(&now, &assignment.ledger, allocator);
+        if assignment.try_update_endpoints(&before, &now) {
+            prop_assert_eq!(assignment, recomputed);
         } else {
             let services = before.services.values().chain(now.services.values());
-            let mut all = services.flat_map(|it| it.endpoints.keys());
-            prop_assert!(all.any(|it| it.ip() < IpAddr::from([10, 0, 2, 0])), "of no pool");
+            let mut addresses = services.flat_map(|service| service.endpoints.keys());
+            prop_assert!(addresses.any(|addr| addr.ip() < IpAddr::from([10, 0, 2, 0])), "no endpoint has a pool address");
         }
     }
 
     #[test]
-    fn who_comes_back_alone_has_its_old_addresses(desired in desired(), ledger in ledger()) {
-        let before = this(&desired, &ledger);
-        for name in desired.balancers.keys() {
+    fn deleted_and_recreated_service_gets_its_old_addresses_back(desired in arb_desired(), ledger in arb_ledger()) {
+        let before = assign_standalone(&desired, &ledger);
+        for name in desired.address_requests.keys() {
             let mut without = desired.clone();
-            without.balancers.remove(name);
-            // Nobody waits for what becomes free, or it would be theirs.
-            if !before.refused.is_empty() {
+            without.address_requests.remove(name);
+            // Skip the case where a Service is waiting, because it would take the released address.
+            if !before.errors.is_empty() {
                 continue;
             }
-            let gone = this(&without, &before.ledger);
-            let grown = desired.balancers.keys().any(|it| {
-                it != name && gone.addresses.get(it) != before.addresses.get(it)
+            let gone = assign_standalone(&without, &before.ledger);
+            let grown = desired.address_requests.keys().any(|other_name| {
+                other_name != name && gone.addresses.get(other_name) != before.addresses.get(other_name)
             });
             if !grown {
-                let back = this(&desired, &gone.ledger);
+                let back = assign_standalone(&desired, &gone.ledger);
                 prop_assert_eq!(&back.addresses, &before.addresses);
             }
         }
     }
 
     #[test]
-    fn nodes_that_have_seen_the_same_agree_whatever_the_order(
-        desired in desired(),
-        ledgers in prop::collection::vec(ledger(), 1..4),
+    fn nodes_agree_on_addresses_regardless_of_ledger_merge_order(
+        desired in arb_desired(),
+        ledgers in prop::collection::vec(arb_ledger(), 1..4),
         order in any::<prop::sample::Index>(),
     ) {
-        let mut turned: Vec<&Ledger> = ledgers.iter().collect();
-        let straight = merged(&turned);
-        let middle = order.index(turned.len());
-        turned.rotate_left(middle);
-        turned.reverse();
-        let other = merged(&turned);
-        prop_assert_eq!(&straight, &other);
-        let follower = Authority::Other("a");
-        let one = assign(&desired, &straight, follower);
-        disjoint(&desired, &one)?;
-        prop_assert_eq!(&one, &assign(&desired, &other, follower));
-        // What the authority makes of it is the same everywhere, once it has spread.
-        let authority = this(&desired, &straight);
-        let mut heard = other;
-        heard.merge(&authority.ledger);
-        let heard = assign(&desired, &heard, follower);
-        prop_assert_eq!(&heard.addresses, &authority.addresses);
-        prop_assert_eq!(&heard.desired, &authority.desired);
+        let mut ordered: Vec<&Ledger> = ledgers.iter().collect();
+        let straight = merge_all(&ordered);
+        let middle = order.index(ordered.len());
+        ordered.rotate_left(middle);
+        ordered.reverse();
+        let reordered = merge_all(&ordered);
+        prop_assert_eq!(&straight, &reordered);
+        let follower = Allocator::OtherNode("a");
+        let assignment = assign(&desired, &straight, follower);
+        check_no_address_conflicts(&desired, &assignment)?;
+        prop_assert_eq!(&assignment, &assign(&desired, &reordered, follower));
+        // Once the allocator's ledger has been merged, a follower computes the same assignment.
+        let leader = assign_standalone(&desired, &straight);
+        let mut follower_ledger = reordered;
+        follower_ledger.merge(&leader.ledger);
+        let follower_assignment = assign(&desired, &follower_ledger, follower);
+        prop_assert_eq!(&follower_assignment.addresses, &leader.addresses);
+        prop_assert_eq!(&follower_assignment.desired, &leader.desired);
     }
 
     #[test]
-    fn two_halves_that_both_gave_addresses_out_agree_when_they_meet(
-        common in ledger(), left in desired(), right in desired()
+    fn partitions_that_both_allocated_converge_after_merging(
+        common in arb_ledger(), left in arb_desired(), right in arb_desired()
     ) {
-        // Each half has an authority of its own, and later sees the same services.
-        let (a, b) = (this(&left, &common), this(&right, &common));
-        let met = merged(&[&a.ledger, &b.ledger]);
-        let healed = this(&right, &met);
-        disjoint(&right, &healed)?;
+        // Each partition has its own allocator. After the partition heals, both see the same
+        // Services.
+        let (a, b) = (assign_standalone(&left, &common), assign_standalone(&right, &common));
+        let merged_ledger = merge_all(&[&a.ledger, &b.ledger]);
+        let healed = assign_standalone(&right, &merged_ledger);
+        check_no_address_conflicts(&right, &healed)?;
         for (name, addresses) in &healed.addresses {
             prop_assert!(!addresses.is_empty(), "{name}");
         }
-        let mut spread = merged(&[&b.ledger, &a.ledger]);
+        let mut spread = merge_all(&[&b.ledger, &a.ledger]);
         spread.merge(&healed.ledger);
-        let follower = assign(&right, &spread, Authority::Other("a"));
+        let follower = assign(&right, &spread, Allocator::OtherNode("a"));
         prop_assert_eq!(&follower.addresses, &healed.addresses);
     }
 
     #[test]
-    fn a_ledger_is_read_as_it_was_written(ledger in ledger()) {
+    fn ledger_round_trips_through_json(ledger in arb_ledger()) {
         let text = serde_json::to_string(&ledger).expect("JSON");
         prop_assert_eq!(serde_json::from_str::<Ledger>(&text).expect("ledger"), ledger);
     }

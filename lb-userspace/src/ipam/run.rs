@@ -1,339 +1,404 @@
-//! An assignment in the making: what is kept, then what is given.
+//! One allocation run: first retains the existing allocations that are still valid, then allocates
+//! new addresses.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
 };
 
-use lb_model::{Balancer, BalancerName, Desired, Frontend, Service, ServiceName};
+use lb_model::{AddressRequest, DesiredState, Frontend, LoadBalancerName, Service, ServiceName};
 
 use super::{
-    Assignment, Authority, Change, Displaced, Entry, Ledger, Refusal,
-    choose::{self, Chooser},
+    AllocationChange, AllocationError, Allocator, Assignment, DisplacedFrontend, Ledger,
+    LedgerEntry,
+    choose::{self, AddressSelector},
     dhcp,
-    in_use::{Holdings, terms},
+    in_use::{AddressesInUse, sharing_fingerprint},
     prefix,
 };
 
-/// See [`assign`](super::assign()).
-pub(super) fn run(wanted: &Desired, ledger: &Ledger, authority: Authority<'_>) -> Assignment {
-    let desired = &*prefix::take_off(wanted);
-    let mut run = Run {
+/// Performs one allocation run. This is the implementation of [`assign`](super::assign()).
+pub(super) fn run_allocation(
+    desired_with_prefixes: &DesiredState,
+    ledger: &Ledger,
+    allocator: Allocator<'_>,
+) -> Assignment {
+    let desired = &*prefix::strip_prefixes(desired_with_prefixes);
+    let mut run = AllocationRun {
         desired,
-        authority,
-        holdings: Holdings::new(desired),
-        chooser: Chooser::new(desired),
+        allocator,
+        in_use: AddressesInUse::new(desired),
+        selector: AddressSelector::new(desired),
         addresses: BTreeMap::new(),
         ledger: ledger.clone(),
-        refused: BTreeMap::new(),
+        errors: BTreeMap::new(),
         changes: Vec::new(),
     };
-    let gives = authority.is_this();
-    if authority == Authority::Source {
-        run.as_given();
+    let allocates = allocator.is_local();
+    if allocator == Allocator::ServiceStatus {
+        run.adopt_status_addresses();
     } else if desired.pools.is_empty() {
-        if gives {
-            run.give_up_all();
+        if allocates {
+            run.release_all();
         }
-        run.as_they_ask();
+        run.adopt_frontend_addresses();
     } else {
-        run.keep();
-        if gives {
-            run.complete();
-            run.give();
+        run.retain_existing_allocations();
+        if allocates {
+            run.allocate_second_families();
+            run.allocate_new_addresses();
         } else {
-            run.wait();
+            run.mark_unallocated_as_waiting();
         }
     }
-    run.ledger.forget();
-    run.finish(wanted)
+    run.ledger.prune_released();
+    run.into_assignment(desired_with_prefixes)
 }
 
-/// When a balancer without addresses gets some.
+/// The phases, in order, in which Services without an address get one.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Turn {
-    /// It says which ones it has.
-    Given,
-    /// It asks for particular ones.
+enum Phase {
+    /// Services adopt the addresses that are already in their status.
+    FromStatus,
+    /// Services get the specific addresses that they request.
     Requested,
-    /// It had some before.
-    Remembered,
-    /// Everybody else.
-    Last,
+    /// Services get back the addresses that they released earlier.
+    PreviouslyReleased,
+    /// All remaining Services get the first available addresses.
+    Automatic,
 }
 
-/// An assignment in the making.
-struct Run<'a> {
-    desired: &'a Desired,
-    authority: Authority<'a>,
-    holdings: Holdings<'a>,
-    chooser: Chooser<'a>,
-    addresses: BTreeMap<BalancerName, BTreeSet<IpAddr>>,
+/// The working state of one allocation run.
+struct AllocationRun<'a> {
+    desired: &'a DesiredState,
+    allocator: Allocator<'a>,
+    in_use: AddressesInUse<'a>,
+    selector: AddressSelector<'a>,
+    addresses: BTreeMap<LoadBalancerName, BTreeSet<IpAddr>>,
     ledger: Ledger,
-    refused: BTreeMap<BalancerName, Refusal>,
-    changes: Vec<Change>,
+    errors: BTreeMap<LoadBalancerName, AllocationError>,
+    changes: Vec<AllocationChange>,
 }
 
-impl<'a> Run<'a> {
-    /// Honours what was given before, the oldest first, and last of all who has changed the terms on
-    /// which it shares. An authority takes back what cannot stay; the others leave that to it, but for
-    /// what two cannot both have.
-    fn keep(&mut self) {
-        let live = self.ledger.live().into_iter();
-        let mut live: Vec<_> = live.map(|(name, it)| (name.clone(), it.clone())).collect();
-        live.sort_by_key(|(name, entry)| {
-            let balancer = self.desired.balancers.get(name);
-            balancer.is_some_and(|it| !entry.terms.is_empty() && entry.terms != terms(it))
+impl<'a> AllocationRun<'a> {
+    /// Retains the ledger's active allocations, oldest first, with Services that have changed their
+    /// sharing key, backend key or ports last. The allocator releases the allocations that have
+    /// become invalid. Other nodes only skip those with a sharing conflict or a lost DHCP lease.
+    fn retain_existing_allocations(&mut self) {
+        let active = self.ledger.active_entries().into_iter();
+        let mut active: Vec<_> = active
+            .map(|(name, entry)| (name.clone(), entry.clone()))
+            .collect();
+        active.sort_by_key(|(name, entry)| {
+            let request = self.desired.address_requests.get(name);
+            request.is_some_and(|request| {
+                !entry.sharing_fingerprint.is_empty()
+                    && entry.sharing_fingerprint != sharing_fingerprint(request)
+            })
         });
-        for (name, entry) in live {
-            let Some((name, balancer)) = self.desired.balancers.get_key_value(&name) else {
-                match self.authority {
-                    Authority::Among { wanted, .. } if let Some(name) = wanted.get(&name) => {
-                        self.holdings.take(name, &entry.addresses);
+        for (name, entry) in active {
+            let Some((name, request)) = self.desired.address_requests.get_key_value(&name) else {
+                match self.allocator {
+                    Allocator::GossipLeader {
+                        configured_on_peers,
+                        ..
+                    } if let Some(name) = configured_on_peers.get(&name) => {
+                        self.in_use.mark_allocated(name, &entry.addresses);
                     }
-                    _ => self.take_back(&name, &entry, Refusal::Gone),
+                    _ => self.release_if_allocator(&name, &entry, AllocationError::ServiceDeleted),
                 }
                 continue;
             };
-            let kept = match self.authority {
-                Authority::This | Authority::Among { .. } => {
-                    self.still_fits(name, balancer, &entry)
+            let retained = match self.allocator {
+                Allocator::Standalone | Allocator::GossipLeader { .. } => {
+                    self.revalidate_allocation(name, request, &entry)
                 }
-                Authority::Other(_) | Authority::Source => {
-                    let mut all = entry.addresses.iter();
-                    let company = all.find_map(|ip| self.holdings.company(name, balancer, *ip));
-                    let mut kept = entry.addresses.clone();
-                    // Another host may get it, whether or not an authority is there.
-                    kept.retain(|ip| !dhcp::is_lost(self.desired, name, balancer, *ip));
-                    if kept.is_empty() {
+                Allocator::OtherNode(_) | Allocator::ServiceStatus => {
+                    let mut ips = entry.addresses.iter();
+                    let conflict =
+                        ips.find_map(|ip| self.in_use.sharing_conflict(name, request, *ip));
+                    let mut retained = entry.addresses.clone();
+                    // Drop an address whose DHCP lease is lost even without the allocator, because
+                    // the server may lease it to another host.
+                    retained.retain(|ip| !dhcp::is_lease_lost(self.desired, name, request, *ip));
+                    if retained.is_empty() {
                         continue;
                     }
-                    company.map_or(Ok(kept), Err)
+                    conflict.map_or(Ok(retained), Err)
                 }
             };
-            match kept {
-                Ok(addresses) => self.hold(name, addresses),
-                Err(why) => self.take_back(name, &entry, why),
+            match retained {
+                Ok(addresses) => self.set_addresses(name, addresses),
+                Err(reason) => self.release_if_allocator(name, &entry, reason),
             }
         }
     }
 
-    /// What a balancer may keep of what it has.
-    fn still_fits(
+    /// Returns the addresses of an existing allocation that the Service may keep, and updates its
+    /// ledger entry if anything has changed.
+    fn revalidate_allocation(
         &mut self,
-        name: &BalancerName,
-        balancer: &Balancer,
-        entry: &Entry,
-    ) -> Result<BTreeSet<IpAddr>, Refusal> {
+        name: &LoadBalancerName,
+        request: &AddressRequest,
+        entry: &LedgerEntry,
+    ) -> Result<BTreeSet<IpAddr>, AllocationError> {
         let addresses = &entry.addresses;
-        let (kept, pool) = self
-            .chooser
-            .kept(name, balancer, addresses, &self.holdings)?;
-        let terms = terms(balancer);
-        if kept != *addresses || pool != entry.pool || terms != entry.terms {
-            let lost: BTreeSet<_> = addresses.difference(&kept).copied().collect();
-            let why = self.chooser.kept(name, balancer, &lost, &self.holdings);
-            if let Err(why) = why.map(drop)
+        let (retained, pool) =
+            self.selector
+                .retain_valid_addresses(name, request, addresses, &self.in_use)?;
+        let fingerprint = sharing_fingerprint(request);
+        if retained != *addresses || pool != entry.pool || fingerprint != entry.sharing_fingerprint
+        {
+            let lost: BTreeSet<_> = addresses.difference(&retained).copied().collect();
+            let reason = self
+                .selector
+                .retain_valid_addresses(name, request, &lost, &self.in_use);
+            if let Err(reason) = reason.map(drop)
                 && !lost.is_empty()
             {
-                self.change(name, lost, Some(why));
+                self.record_change(name, lost, Some(reason));
             }
-            let quorum = self.authority.has_quorum();
-            let choice = (kept.clone(), pool);
-            self.ledger.amend(name, choice, terms, quorum);
+            let has_quorum = self.allocator.has_quorum();
+            let choice = (retained.clone(), pool);
+            self.ledger
+                .update_allocation(name, choice, fingerprint, has_quorum);
         }
-        Ok(kept)
+        Ok(retained)
     }
 
-    /// Adds the other family to who has one address and prefers two.
-    fn complete(&mut self) {
-        for (name, balancer) in self.desired.balancers.iter() {
+    /// Allocates an address of the missing IP family to each dual-stack Service that has only one
+    /// address.
+    fn allocate_second_families(&mut self) {
+        for (name, request) in self.desired.address_requests.iter() {
             let Some(addresses) = self.addresses.get(name) else {
                 continue;
             };
-            let Some(Entry { pool, .. }) = self.ledger.get(name) else {
+            let Some(LedgerEntry { pool, .. }) = self.ledger.get(name) else {
                 continue;
             };
-            let (chooser, holdings) = (&mut self.chooser, &self.holdings);
-            let Some(ip) = chooser.second(name, balancer, (addresses, pool), holdings) else {
+            let (selector, in_use) = (&mut self.selector, &self.in_use);
+            let Some(ip) =
+                selector.select_second_family_address(name, request, (addresses, pool), in_use)
+            else {
                 continue;
             };
             let (mut addresses, pool) = (addresses.clone(), pool.clone());
             addresses.insert(ip);
             let choice = (addresses.clone(), pool);
-            let quorum = self.authority.has_quorum();
-            self.ledger.amend(name, choice, terms(balancer), quorum);
-            self.holdings.take(name, &BTreeSet::from([ip]));
-            self.change(name, BTreeSet::from([ip]), None);
+            let has_quorum = self.allocator.has_quorum();
+            self.ledger
+                .update_allocation(name, choice, sharing_fingerprint(request), has_quorum);
+            self.in_use.mark_allocated(name, &BTreeSet::from([ip]));
+            self.record_change(name, BTreeSet::from([ip]), None);
             self.addresses.insert(name.clone(), addresses);
         }
     }
 
-    /// Gives addresses to who has none. First come those that had some by their own word,
-    /// then those that ask for particular ones, then those that had some before, then the
-    /// others; each in the order of their names.
-    fn give(&mut self) {
-        for turn in [Turn::Given, Turn::Requested, Turn::Remembered, Turn::Last] {
-            if turn == Turn::Last {
-                // What somebody had may have been one address of two.
-                self.complete();
+    /// Allocates addresses to the Services that have none. Addresses in a Service's status come
+    /// first, then explicit requests, then previously released addresses, then automatic
+    /// allocation. Within each phase, Services are processed in name order.
+    fn allocate_new_addresses(&mut self) {
+        for phase in [
+            Phase::FromStatus,
+            Phase::Requested,
+            Phase::PreviouslyReleased,
+            Phase::Automatic,
+        ] {
+            if phase == Phase::Automatic {
+                // The earlier phases may have restored only one address of a dual-stack pair.
+                self.allocate_second_families();
             }
-            for (name, balancer) in self.desired.balancers.iter() {
+            for (name, request) in self.desired.address_requests.iter() {
                 if !self.addresses.contains_key(name) {
-                    self.give_in_turn(turn, name, balancer);
+                    self.allocate_in_phase(phase, name, request);
                 }
             }
         }
     }
 
-    fn give_in_turn(&mut self, turn: Turn, name: &'a BalancerName, balancer: &Balancer) {
-        let had = match turn {
-            Turn::Given => balancer.given.iter().copied().collect(),
-            Turn::Remembered => match self.ledger.remembered(name) {
+    fn allocate_in_phase(
+        &mut self,
+        phase: Phase,
+        name: &'a LoadBalancerName,
+        request: &AddressRequest,
+    ) {
+        let previous = match phase {
+            Phase::FromStatus => request.status_addresses.iter().copied().collect(),
+            Phase::PreviouslyReleased => match self.ledger.released_entry(name) {
                 Some(entry) => entry.addresses.clone(),
                 None => BTreeSet::new(),
             },
-            Turn::Requested if balancer.requested.is_empty() => return,
-            Turn::Requested | Turn::Last => BTreeSet::new(),
+            Phase::Requested if request.requested_addresses.is_empty() => return,
+            Phase::Requested | Phase::Automatic => BTreeSet::new(),
         };
-        let (chooser, holdings) = (&mut self.chooser, &self.holdings);
-        let chosen = match turn {
-            Turn::Given | Turn::Remembered if had.is_empty() => return,
-            Turn::Given | Turn::Remembered => chooser.kept_once(name, balancer, &had, holdings),
-            Turn::Requested | Turn::Last => chooser.choose(name, balancer, holdings),
+        let (selector, in_use) = (&mut self.selector, &self.in_use);
+        let chosen = match phase {
+            Phase::FromStatus | Phase::PreviouslyReleased if previous.is_empty() => return,
+            Phase::FromStatus | Phase::PreviouslyReleased => {
+                selector.reclaim_previous_addresses(name, request, &previous, in_use)
+            }
+            Phase::Requested | Phase::Automatic => selector.select_addresses(name, request, in_use),
         };
         match chosen {
             Ok((addresses, pool)) => {
                 let choice = (addresses.clone(), pool);
-                let quorum = self.authority.has_quorum();
-                self.ledger.give(name, choice, terms(balancer), quorum);
-                self.change(name, addresses.clone(), None);
-                self.hold(name, addresses);
+                let has_quorum = self.allocator.has_quorum();
+                self.ledger.record_allocation(
+                    name,
+                    choice,
+                    sharing_fingerprint(request),
+                    has_quorum,
+                );
+                self.record_change(name, addresses.clone(), None);
+                self.set_addresses(name, addresses);
             }
-            Err(why) if turn == Turn::Last => {
-                self.refused.insert(name.clone(), why);
+            Err(reason) if phase == Phase::Automatic => {
+                self.errors.insert(name.clone(), reason);
             }
-            Err(_) => {} // Its last turn is still to come.
+            Err(_) => {} // The automatic phase will try again.
         }
     }
 
-    /// Honours what the source says that was given. What is of no pool somebody else gave: it
-    /// may be a node's own address.
-    fn as_given(&mut self) {
+    /// Uses the addresses in each Service's status. Rejects an address outside the pools: another
+    /// controller wrote it, and it may be a node's own address.
+    fn adopt_status_addresses(&mut self) {
         let desired = self.desired;
-        for (name, balancer) in desired.balancers.iter() {
-            let mut why = Refusal::NotGiven;
-            let mut given: BTreeSet<IpAddr> = balancer.given.iter().copied().collect();
-            given.retain(|ip| {
-                let refusal = match desired.pools.iter().find(|(_, it)| it.contains(*ip)) {
-                    Some(pool) => dhcp::objection(desired, pool, name, balancer, *ip)
-                        .or_else(|| self.holdings.company(name, balancer, *ip)),
-                    None => Some(Refusal::NotInPool(*ip)),
+        for (name, request) in desired.address_requests.iter() {
+            let mut reason = AllocationError::NotAssignedByController;
+            let mut status_ips: BTreeSet<IpAddr> =
+                request.status_addresses.iter().copied().collect();
+            status_ips.retain(|ip| {
+                let error = match desired.pools.iter().find(|(_, pool)| pool.contains(*ip)) {
+                    Some(pool) => dhcp::lease_error(desired, pool, name, request, *ip)
+                        .or_else(|| self.in_use.sharing_conflict(name, request, *ip)),
+                    None => Some(AllocationError::NotInPool(*ip)),
                 };
-                let holds = refusal.is_none();
-                why = refusal.unwrap_or_else(|| why.clone());
-                holds
+                let is_valid = error.is_none();
+                reason = error.unwrap_or_else(|| reason.clone());
+                is_valid
             });
-            if given.is_empty() {
-                self.refused.insert(name.clone(), why);
+            if status_ips.is_empty() {
+                self.errors.insert(name.clone(), reason);
             } else {
-                self.hold(name, given);
+                self.set_addresses(name, status_ips);
             }
         }
     }
 
-    /// Who has no address waits for one.
-    fn wait(&mut self) {
-        let Authority::Other(node) = self.authority else {
+    /// Marks each Service without an address as waiting for the allocator node.
+    fn mark_unallocated_as_waiting(&mut self) {
+        let Allocator::OtherNode(node) = self.allocator else {
             return;
         };
-        for name in self.desired.balancers.keys() {
+        for name in self.desired.address_requests.keys() {
             if !self.addresses.contains_key(name) {
-                let waiting = Refusal::Waiting(node.to_owned());
-                self.refused.insert(name.clone(), waiting);
+                let waiting = AllocationError::WaitingForAllocator(node.to_owned());
+                self.errors.insert(name.clone(), waiting);
             }
         }
     }
 
-    fn hold(&mut self, name: &'a BalancerName, addresses: BTreeSet<IpAddr>) {
-        self.holdings.take(name, &addresses);
+    fn set_addresses(&mut self, name: &'a LoadBalancerName, addresses: BTreeSet<IpAddr>) {
+        self.in_use.mark_allocated(name, &addresses);
         self.addresses.insert(name.clone(), addresses);
     }
 
-    fn take_back(&mut self, name: &BalancerName, entry: &Entry, why: Refusal) {
-        if self.authority.is_this() {
-            let quorum = self.authority.has_quorum();
-            self.ledger.release(name, quorum);
-            self.change(name, entry.addresses.clone(), Some(why));
+    fn release_if_allocator(
+        &mut self,
+        name: &LoadBalancerName,
+        entry: &LedgerEntry,
+        reason: AllocationError,
+    ) {
+        if self.allocator.is_local() {
+            let has_quorum = self.allocator.has_quorum();
+            self.ledger.release(name, has_quorum);
+            self.record_change(name, entry.addresses.clone(), Some(reason));
         }
     }
 
-    fn change(&mut self, name: &BalancerName, addresses: BTreeSet<IpAddr>, why: Option<Refusal>) {
-        self.changes.push(Change {
+    fn record_change(
+        &mut self,
+        name: &LoadBalancerName,
+        addresses: BTreeSet<IpAddr>,
+        reason: Option<AllocationError>,
+    ) {
+        self.changes.push(AllocationChange {
             name: name.clone(),
             addresses,
-            why,
+            release_reason: reason,
         });
     }
 
-    /// Without pools nothing is given out.
-    fn give_up_all(&mut self) {
-        let live = self.ledger.live().into_iter();
-        let live: Vec<_> = live.map(|(name, it)| (name.clone(), it.clone())).collect();
-        for (name, entry) in live {
-            let why = match self.desired.balancers.contains_key(&name) {
-                true => Refusal::NoPools,
-                false => Refusal::Gone,
+    /// Releases all active allocations. Called when no pool is defined.
+    fn release_all(&mut self) {
+        let active = self.ledger.active_entries().into_iter();
+        let active: Vec<_> = active
+            .map(|(name, entry)| (name.clone(), entry.clone()))
+            .collect();
+        for (name, entry) in active {
+            let reason = match self.desired.address_requests.contains_key(&name) {
+                true => AllocationError::NoPoolsDefined,
+                false => AllocationError::ServiceDeleted,
             };
-            self.take_back(&name, &entry, why);
+            self.release_if_allocator(&name, &entry, reason);
         }
     }
 
-    /// Without pools the source has filled the frontends.
-    fn as_they_ask(&mut self) {
-        for (name, balancer) in self.desired.balancers.iter() {
-            let services = balancer.ports.keys();
+    /// Takes each Service's addresses from its existing frontends, which the configuration source
+    /// fills in when no pool is defined.
+    fn adopt_frontend_addresses(&mut self) {
+        for (name, request) in self.desired.address_requests.iter() {
+            let services = request.ports.keys();
             let services = services.filter_map(|port| self.desired.services.get(port));
             let frontends = services.flat_map(|service| &service.frontends);
-            let addresses: BTreeSet<IpAddr> = frontends.map(|it| it.addr.ip()).collect();
+            let addresses: BTreeSet<IpAddr> =
+                frontends.map(|frontend| frontend.addr.ip()).collect();
             if !addresses.is_empty() {
                 self.addresses.insert(name.clone(), addresses);
             }
         }
     }
 
-    /// Why a balancer lacks the second family that it needs.
-    fn lack(&self, name: &BalancerName, addresses: &BTreeSet<IpAddr>) -> Option<Refusal> {
-        let balancer = self.desired.balancers.get(name)?;
-        let missing = choose::missing(balancer, addresses).next();
-        let missing = missing.filter(|_| !balancer.one_family_will_do)?;
-        let pool = self.chooser.by_dhcp(balancer);
-        let lease = pool.and_then(|it| dhcp::leased(self.desired, it, name, balancer).err());
-        lease.or(Some(Refusal::NoneLeftBeside(missing)))
+    /// Returns the reason why a Service that requires dual-stack has only one address, or `None` if
+    /// it needs no further address.
+    fn second_family_error(
+        &self,
+        name: &LoadBalancerName,
+        addresses: &BTreeSet<IpAddr>,
+    ) -> Option<AllocationError> {
+        let request = self.desired.address_requests.get(name)?;
+        let missing = choose::missing_families(request, addresses).next();
+        let missing = missing.filter(|_| !request.prefer_dual_stack)?;
+        let pool = self.selector.dhcp_pool_for(request);
+        let lease_error =
+            pool.and_then(|pool| dhcp::leased_address(self.desired, pool, name, request).err());
+        lease_error.or(Some(AllocationError::SecondFamilyExhausted(missing)))
     }
 
-    /// Makes addresses of suffixes. Gives all that each balancer is served on.
-    fn put_prefixes_on(
+    /// Replaces the allocated IPv6 suffixes with full addresses. Returns all the addresses on which
+    /// each Service is served, including those in older prefixes.
+    fn expand_suffixes(
         &mut self,
-        wanted: &Desired,
-        lacking: &mut BTreeMap<BalancerName, Refusal>,
-    ) -> Vec<(BalancerName, Vec<IpAddr>)> {
+        desired_with_prefixes: &DesiredState,
+        second_family_errors: &mut BTreeMap<LoadBalancerName, AllocationError>,
+    ) -> Vec<(LoadBalancerName, Vec<IpAddr>)> {
         let mut served = Vec::new();
         self.addresses.retain(|name, addresses| {
-            let Some(balancer) = wanted.balancers.get(name) else {
+            let Some(request) = desired_with_prefixes.address_requests.get(name) else {
                 return true;
             };
             for ip in std::mem::take(addresses) {
-                match prefix::put_on(wanted, balancer, ip) {
-                    Ok(all) => {
-                        addresses.extend(all.first());
-                        served.push((name.clone(), all));
+                match prefix::apply_prefixes(desired_with_prefixes, request, ip) {
+                    Ok(expanded) => {
+                        addresses.extend(expanded.first());
+                        served.push((name.clone(), expanded));
                     }
-                    // IPv4 has come first.
-                    Err(why) if addresses.is_empty() => {
-                        self.refused.insert(name.clone(), why);
+                    // IPv4 sorts first, so an empty set means that the Service has no address at
+                    // all.
+                    Err(reason) if addresses.is_empty() => {
+                        self.errors.insert(name.clone(), reason);
                     }
-                    Err(why) => drop(lacking.insert(name.clone(), why)),
+                    Err(reason) => drop(second_family_errors.insert(name.clone(), reason)),
                 }
             }
             !addresses.is_empty()
@@ -341,67 +406,91 @@ impl<'a> Run<'a> {
         served
     }
 
-    /// Puts the addresses in.
-    fn finish(mut self, wanted: &Desired) -> Assignment {
-        let lacking = self.addresses.iter();
-        let lacking = lacking.filter_map(|(name, it)| Some((name.clone(), self.lack(name, it)?)));
-        let mut lacking = lacking.collect();
-        let served = self.put_prefixes_on(wanted, &mut lacking);
-        let all = served.iter().flat_map(|(_, it)| it).copied().collect();
-        let mut desired = wanted.clone();
+    /// Builds the final assignment: applies the IPv6 prefixes, and adds a frontend for each
+    /// allocated address and port.
+    fn into_assignment(mut self, desired_with_prefixes: &DesiredState) -> Assignment {
+        let second_family_errors = self.addresses.iter();
+        let second_family_errors = second_family_errors.filter_map(|(name, addresses)| {
+            Some((name.clone(), self.second_family_error(name, addresses)?))
+        });
+        let mut second_family_errors = second_family_errors.collect();
+        let served = self.expand_suffixes(desired_with_prefixes, &mut second_family_errors);
+        let served_ips = served
+            .iter()
+            .flat_map(|(_, addresses)| addresses)
+            .copied()
+            .collect();
+        let mut desired = desired_with_prefixes.clone();
         for pool in desired.pools.values_mut() {
-            *pool = prefix::resolve(wanted, pool, &all);
+            *pool = prefix::resolve_pool(desired_with_prefixes, pool, &served_ips);
         }
         let mut displaced = BTreeSet::new();
-        if self.authority == Authority::Source || !desired.pools.is_empty() {
-            let mut given = BTreeSet::new();
+        if self.allocator == Allocator::ServiceStatus || !desired.pools.is_empty() {
+            let mut allocated = BTreeSet::new();
             for (name, addresses) in &served {
-                let balancer = self.desired.balancers.get(name);
-                for (port, &(number, protocol)) in balancer.iter().flat_map(|it| &it.ports) {
+                let request = self.desired.address_requests.get(name);
+                for (port, &(number, protocol)) in request.iter().flat_map(|request| &request.ports)
+                {
                     let frontends = addresses.iter().map(|ip| Frontend {
                         addr: SocketAddr::new(*ip, number),
                         protocol,
                     });
                     if let Some(service) = desired.services.get_mut(port) {
                         service.frontends.extend(frontends);
-                        given.extend(service.frontends.iter().copied());
+                        allocated.extend(service.frontends.iter().copied());
                     }
                 }
             }
-            desired.services.change(
+            desired.services.update_where(
                 |_, service| {
-                    let mut fixed = service.external.union(&service.cluster);
-                    fixed.any(|it| given.contains(it))
+                    let mut static_frontends = service
+                        .external_ip_frontends
+                        .union(&service.cluster_ip_frontends);
+                    static_frontends.any(|frontend| allocated.contains(frontend))
                 },
-                |name, service| displaced.extend(displace(name, service, &given)),
+                |name, service| {
+                    displaced.extend(remove_displaced_frontends(name, service, &allocated))
+                },
             );
-            desired.services.retain(|_, it| it.protocol().is_some());
+            desired
+                .services
+                .retain(|_, service| service.protocol().is_some());
         }
         Assignment {
-            lacking,
+            second_family_errors,
             desired,
             addresses: self.addresses,
             ledger: self.ledger,
-            refused: self.refused,
-            displaced,
+            errors: self.errors,
+            displaced_frontends: displaced,
             changes: self.changes,
         }
     }
 }
 
-/// Takes away what was given to others, and what the service itself was given.
-fn displace(
+/// Removes a service's external and cluster IPs that collide with frontends allocated to other
+/// Services, and returns them. Also removes, without reporting them, external IPs that duplicate
+/// the service's own allocated frontends.
+fn remove_displaced_frontends(
     name: &ServiceName,
     service: &mut Service,
-    given: &BTreeSet<Frontend>,
-) -> Vec<Displaced> {
+    allocated: &BTreeSet<Frontend>,
+) -> Vec<DisplacedFrontend> {
     let own = &service.frontends;
-    let fixed = service.external.union(&service.cluster).copied();
-    let displaced = fixed.filter(|it| given.contains(it) && !own.contains(it));
+    let static_frontends = service
+        .external_ip_frontends
+        .union(&service.cluster_ip_frontends)
+        .copied();
+    let displaced =
+        static_frontends.filter(|frontend| allocated.contains(frontend) && !own.contains(frontend));
     let displaced: BTreeSet<_> = displaced.collect();
-    service.external.retain(|it| !given.contains(it));
-    service.cluster.retain(|it| !displaced.contains(it));
-    let displaced = displaced.into_iter().map(|frontend| Displaced {
+    service
+        .external_ip_frontends
+        .retain(|frontend| !allocated.contains(frontend));
+    service
+        .cluster_ip_frontends
+        .retain(|frontend| !displaced.contains(frontend));
+    let displaced = displaced.into_iter().map(|frontend| DisplacedFrontend {
         service: name.clone(),
         frontend,
     });

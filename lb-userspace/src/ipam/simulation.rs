@@ -1,5 +1,6 @@
-//! Nodes that hear of each other late, twice or never, crash, and come back with old files: in the
-//! end all hold the same ledger, and nothing has moved that could stay.
+//! Simulates nodes whose gossip is delayed, duplicated or lost, and that restart from outdated
+//! state files. In the end all nodes must hold the same ledger, and no address may have moved
+//! unnecessarily.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,54 +8,55 @@ use std::{
     net::IpAddr,
 };
 
-use lb_model::{BalancerName, Desired};
+use lb_model::{DesiredState, LoadBalancerName};
 use proptest::{prelude::*, test_runner::RngSeed};
 
 use super::{
-    Authority, Heard, Ledger, Told, assign,
-    properties::{desired, disjoint},
+    Allocator, GossipedAllocations, Ledger, PeerAllocations, assign,
+    properties::{arb_desired, check_no_address_conflicts},
 };
 
 const NODES: [&str; 3] = ["a", "b", "c"];
-/// Rounds in which all hear each other until nobody has anything new to say, at most.
-const ROUNDS: usize = 6;
+/// The maximum number of gossip rounds in which the nodes must converge.
+const MAX_GOSSIP_ROUNDS: usize = 6;
 
-/// What happens to a node, by its number.
+/// An event in the simulation. The first field is the index of the affected node.
 #[derive(Clone, Debug)]
 enum Event {
-    /// It hears another one, once or once more, and acts.
-    Hears(usize, usize),
-    /// It takes another one for gone, and acts.
-    Misses(usize, usize),
-    /// The manifests change, and come to it before the others have them.
-    Edit(usize, Box<Manifests>),
-    /// It reads the manifests that are the newest.
-    Reads(usize),
-    /// It starts anew, from the state file that it had written so many times ago.
+    /// The node receives the second node's gossip, possibly again, and reconciles.
+    ReceivesGossip(usize, usize),
+    /// The node declares the second node dead, and reconciles.
+    LosesPeer(usize, usize),
+    /// The manifests change, and this node loads them before the other nodes do.
+    EditsManifests(usize, Box<Manifests>),
+    /// The node loads the latest manifests.
+    ReloadsManifests(usize),
+    /// The node restarts from an old state file. The second field is the file's age, counted in
+    /// writes.
     Restarts(usize, usize),
 }
 
-/// Told in few words where a history fails.
+/// A desired state with compact `Debug` output, to keep the reports of failing cases readable.
 #[derive(Clone)]
-struct Manifests(Desired);
+struct Manifests(DesiredState);
 
 impl fmt::Debug for Manifests {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (name, pool) in &self.0.pools {
             let ranges = pool.ranges.iter();
             let ranges: Vec<_> = ranges
-                .map(|it| format!("{}-{}", it.first, it.last))
+                .map(|range| format!("{}-{}", range.first, range.last))
                 .collect();
             write!(f, "pool {name} {}; ", ranges.join(","))?;
         }
-        for (name, it) in self.0.balancers.iter() {
-            let (asks, key) = (&it.requested, &it.sharing_key);
-            let (ports, either) = (it.ports.values(), it.one_family_will_do);
+        for (name, request) in self.0.address_requests.iter() {
+            let (requested, key) = (&request.requested_addresses, &request.sharing_key);
+            let (ports, either) = (request.ports.values(), request.prefer_dual_stack);
             let ports: Vec<_> = ports.map(|(port, _)| port).collect();
-            let families = &it.families;
+            let families = &request.families;
             write!(
                 f,
-                "{name} {ports:?} asks {asks:?} {families:?} either {either} key {key:?}; "
+                "{name} {ports:?} asks {requested:?} {families:?} either {either} key {key:?}; "
             )?;
         }
         Ok(())
@@ -63,50 +65,51 @@ impl fmt::Debug for Manifests {
 
 #[derive(Clone, Default)]
 struct Node {
-    manifests: Desired,
+    manifests: DesiredState,
     ledger: Ledger,
-    files: Vec<Ledger>,
-    /// The last words of those that it takes for present.
-    present: BTreeMap<&'static str, Told>,
-    told: Told,
-    has: BTreeMap<BalancerName, BTreeSet<IpAddr>>,
+    state_files: Vec<Ledger>,
+    /// The latest gossip from each peer that this node considers alive.
+    live_peers: BTreeMap<&'static str, GossipedAllocations>,
+    own_gossip: GossipedAllocations,
+    addresses: BTreeMap<LoadBalancerName, BTreeSet<IpAddr>>,
 }
 
 #[derive(Clone)]
 struct Cluster {
-    manifests: Desired,
+    manifests: DesiredState,
     nodes: [Node; NODES.len()],
 }
 
 impl Node {
-    /// What an agent does whenever it hears of something new.
-    fn act(&mut self, name: &str) {
-        let members = self.present.iter().map(|(name, told)| (*name, told));
-        let (heard, unread) = Heard::new(members);
-        assert!(unread.is_empty(), "{unread:?}");
-        let mut known = self.ledger.clone();
-        known.merge(heard.ledger());
-        let first = self.present.keys().next().filter(|it| **it < name);
-        let authority = match first {
-            Some(first) => Authority::Other(first),
-            None => Authority::Among {
-                wanted: heard.wanted(),
-                quorum: 2 * (self.present.len() + 1) > NODES.len(),
+    /// Merges the peers' gossip and runs address allocation, as an agent does after every change.
+    fn reconcile(&mut self, name: &str) {
+        let members = self.live_peers.iter().map(|(name, gossip)| (*name, gossip));
+        let (from_peers, errors) = PeerAllocations::new(members);
+        assert!(errors.is_empty(), "{errors:?}");
+        let mut merged = self.ledger.clone();
+        merged.merge(from_peers.ledger());
+        let first = self.live_peers.keys().next().filter(|peer| **peer < name);
+        let allocator = match first {
+            Some(first) => Allocator::OtherNode(first),
+            None => Allocator::GossipLeader {
+                configured_on_peers: from_peers.configured_services(),
+                has_quorum: 2 * (self.live_peers.len() + 1) > NODES.len(),
             },
         };
-        let assignment = assign(&self.manifests, &known, authority);
+        let assignment = assign(&self.manifests, &merged, allocator);
         if assignment.ledger != self.ledger {
-            self.files.push(self.ledger.clone());
+            self.state_files.push(self.ledger.clone());
         }
         self.ledger = assignment.ledger;
-        self.has = assignment.addresses;
-        let wants = |name: &BalancerName| self.manifests.balancers.contains_key(name);
-        self.told = Told::new(&self.ledger, wants);
+        self.addresses = assignment.addresses;
+        let is_configured =
+            |name: &LoadBalancerName| self.manifests.address_requests.contains_key(name);
+        self.own_gossip = GossipedAllocations::new(&self.ledger, is_configured);
     }
 }
 
 impl Cluster {
-    fn new(manifests: Desired) -> Self {
+    fn new(manifests: DesiredState) -> Self {
         let node = Node {
             manifests: manifests.clone(),
             ..Node::default()
@@ -118,102 +121,108 @@ impl Cluster {
     }
 
     fn apply(&mut self, event: Event) {
-        let (Event::Hears(node, _)
-        | Event::Misses(node, _)
-        | Event::Edit(node, _)
-        | Event::Reads(node)
+        let (Event::ReceivesGossip(node, _)
+        | Event::LosesPeer(node, _)
+        | Event::EditsManifests(node, _)
+        | Event::ReloadsManifests(node)
         | Event::Restarts(node, _)) = event;
         match event {
-            Event::Hears(_, other) | Event::Misses(_, other) if other == node => {}
-            Event::Hears(_, other) => {
-                let told = self.nodes[other].told.clone();
-                self.nodes[node].present.insert(NODES[other], told);
+            Event::ReceivesGossip(_, peer) | Event::LosesPeer(_, peer) if peer == node => {}
+            Event::ReceivesGossip(_, peer) => {
+                let gossip = self.nodes[peer].own_gossip.clone();
+                self.nodes[node].live_peers.insert(NODES[peer], gossip);
             }
-            Event::Misses(_, other) => {
-                self.nodes[node].present.remove(NODES[other]);
+            Event::LosesPeer(_, peer) => {
+                self.nodes[node].live_peers.remove(NODES[peer]);
             }
-            Event::Edit(_, manifests) => {
+            Event::EditsManifests(_, manifests) => {
                 self.manifests = manifests.0;
                 self.nodes[node].manifests = self.manifests.clone();
             }
-            Event::Reads(_) => self.nodes[node].manifests = self.manifests.clone(),
+            Event::ReloadsManifests(_) => self.nodes[node].manifests = self.manifests.clone(),
             Event::Restarts(_, ago) => {
                 let node = &mut self.nodes[node];
-                let kept = node.files.len().saturating_sub(ago);
-                if let Some(old) = node.files.get(kept) {
+                let index = node.state_files.len().saturating_sub(ago);
+                if let Some(old) = node.state_files.get(index) {
                     node.ledger = old.clone();
                 }
-                node.present.clear();
+                node.live_peers.clear();
             }
         }
-        self.nodes[node].act(NODES[node]);
+        self.nodes[node].reconcile(NODES[node]);
     }
 
-    fn settle(&mut self) -> Result<(), TestCaseError> {
+    fn converge_and_check(&mut self) -> Result<(), TestCaseError> {
         let all: Vec<_> = (0..NODES.len()).collect();
-        self.exchange(&all)?;
-        self.agree()
+        self.gossip_until_converged(&all)?;
+        self.check_nodes_agree()
     }
 
-    /// These read the manifests and hear each other until nobody has anything new to say.
-    fn exchange(&mut self, nodes: &[usize]) -> Result<(), TestCaseError> {
+    /// Makes `nodes` load the latest manifests and exchange gossip with each other until they
+    /// converge.
+    fn gossip_until_converged(&mut self, nodes: &[usize]) -> Result<(), TestCaseError> {
         for &node in nodes {
-            self.apply(Event::Reads(node));
-            let there = |other: &str| nodes.iter().any(|it| NODES[*it] == other);
-            self.nodes[node].present.retain(|other, _| there(other));
+            self.apply(Event::ReloadsManifests(node));
+            let is_reachable = |peer: &str| nodes.iter().any(|index| NODES[*index] == peer);
+            self.nodes[node]
+                .live_peers
+                .retain(|peer, _| is_reachable(peer));
         }
-        for _ in 0..ROUNDS {
-            let told = |it: &Self| it.nodes.each_ref().map(|node| node.told.clone());
-            let before = told(self);
+        for _ in 0..MAX_GOSSIP_ROUNDS {
+            let all_gossip =
+                |cluster: &Self| cluster.nodes.each_ref().map(|node| node.own_gossip.clone());
+            let before = all_gossip(self);
             for &node in nodes {
-                let others = nodes.iter().filter(|it| **it != node);
-                let heard = others.map(|&it| (NODES[it], self.nodes[it].told.clone()));
-                let heard: Vec<_> = heard.collect();
-                self.nodes[node].present.extend(heard);
-                self.nodes[node].act(NODES[node]);
+                let peers = nodes.iter().filter(|index| **index != node);
+                let received =
+                    peers.map(|&index| (NODES[index], self.nodes[index].own_gossip.clone()));
+                let received: Vec<_> = received.collect();
+                self.nodes[node].live_peers.extend(received);
+                self.nodes[node].reconcile(NODES[node]);
             }
-            if told(self) == before {
+            if all_gossip(self) == before {
                 return Ok(());
             }
         }
-        Err(TestCaseError::fail("they never come to an end"))
+        Err(TestCaseError::fail("gossip did not converge"))
     }
 
-    fn agree(&self) -> Result<(), TestCaseError> {
+    fn check_nodes_agree(&self) -> Result<(), TestCaseError> {
         let [first, others @ ..] = &self.nodes;
-        for other in others {
-            prop_assert_eq!(&other.ledger, &first.ledger);
-            prop_assert_eq!(&other.has, &first.has);
+        for peer in others {
+            prop_assert_eq!(&peer.ledger, &first.ledger);
+            prop_assert_eq!(&peer.addresses, &first.addresses);
         }
-        let settled = assign(&self.manifests, &first.ledger, Authority::This);
-        prop_assert_eq!(&settled.addresses, &first.has);
-        disjoint(&self.manifests, &settled)
+        let expected = assign(&self.manifests, &first.ledger, Allocator::Standalone);
+        prop_assert_eq!(&expected.addresses, &first.addresses);
+        check_no_address_conflicts(&self.manifests, &expected)
     }
 }
 
-fn node() -> std::ops::Range<usize> {
+fn arb_node_index() -> std::ops::Range<usize> {
     0..NODES.len()
 }
 
-/// What disturbs a cluster whose manifests stay as they are.
-fn disturbance() -> impl Strategy<Value = Event> {
+/// Generates an event that leaves the manifests unchanged: a gossip message, a lost peer or a
+/// restart.
+fn arb_disturbance() -> impl Strategy<Value = Event> {
     prop_oneof![
-        4 => (node(), node()).prop_map(|(one, other)| Event::Hears(one, other)),
-        3 => (node(), node()).prop_map(|(one, other)| Event::Misses(one, other)),
-        2 => node().prop_map(|node| Event::Restarts(node, 0)),
+        4 => (arb_node_index(), arb_node_index()).prop_map(|(node, peer)| Event::ReceivesGossip(node, peer)),
+        3 => (arb_node_index(), arb_node_index()).prop_map(|(node, peer)| Event::LosesPeer(node, peer)),
+        2 => arb_node_index().prop_map(|node| Event::Restarts(node, 0)),
     ]
 }
 
-fn event() -> impl Strategy<Value = Event> {
+fn arb_event() -> impl Strategy<Value = Event> {
     prop_oneof![
-        9 => disturbance(),
-        2 => (node(), desired()).prop_map(|(node, it)| Event::Edit(node, Box::new(Manifests(it)))),
-        2 => node().prop_map(Event::Reads),
-        1 => (node(), 1..6_usize).prop_map(|(node, ago)| Event::Restarts(node, ago)),
+        9 => arb_disturbance(),
+        2 => (arb_node_index(), arb_desired()).prop_map(|(node, manifests)| Event::EditsManifests(node, Box::new(Manifests(manifests)))),
+        2 => arb_node_index().prop_map(Event::ReloadsManifests),
+        1 => (arb_node_index(), 1..6_usize).prop_map(|(node, ago)| Event::Restarts(node, ago)),
     ]
 }
 
-// PROPTEST_CASES=10000 tries so many histories.
+// Set PROPTEST_CASES=10000 to run more event sequences.
 proptest! {
     #![proptest_config(ProptestConfig {
         rng_seed: RngSeed::Fixed(1),
@@ -222,50 +231,50 @@ proptest! {
     })]
 
     #[test]
-    fn all_nodes_agree_whatever_has_happened(
-        manifests in desired().prop_map(Manifests),
-        events in prop::collection::vec(event(), 0..24),
-        disturbances in prop::collection::vec(disturbance(), 0..12),
+    fn all_nodes_converge_after_any_sequence_of_events(
+        manifests in arb_desired().prop_map(Manifests),
+        events in prop::collection::vec(arb_event(), 0..24),
+        disturbances in prop::collection::vec(arb_disturbance(), 0..12),
     ) {
         let mut cluster = Cluster::new(manifests.0);
         for event in events {
             cluster.apply(event);
         }
-        cluster.settle()?;
-        // Whatever disturbs them from now on moves no address.
-        let before = cluster.nodes[0].has.clone();
+        cluster.converge_and_check()?;
+        // After convergence, further disturbances must not move any address.
+        let before = cluster.nodes[0].addresses.clone();
         for event in disturbances {
             cluster.apply(event);
         }
-        cluster.settle()?;
-        prop_assert_eq!(&cluster.nodes[0].has, &before);
+        cluster.converge_and_check()?;
+        prop_assert_eq!(&cluster.nodes[0].addresses, &before);
     }
 
     #[test]
-    fn who_was_away_moves_nothing_when_it_is_back(
-        manifests in desired().prop_map(Manifests),
-        before in prop::collection::vec(event(), 0..8),
-        edits in prop::collection::vec(desired().prop_map(Manifests), 1..4),
-        away in node(),
+    fn rejoining_node_does_not_change_existing_allocations(
+        manifests in arb_desired().prop_map(Manifests),
+        before in prop::collection::vec(arb_event(), 0..8),
+        edits in prop::collection::vec(arb_desired().prop_map(Manifests), 1..4),
+        away in arb_node_index(),
     ) {
         let mut cluster = Cluster::new(manifests.0);
         for event in before {
             cluster.apply(event);
         }
-        cluster.settle()?;
-        let others: Vec<_> = (0..NODES.len()).filter(|it| *it != away).collect();
+        cluster.converge_and_check()?;
+        let others: Vec<_> = (0..NODES.len()).filter(|index| *index != away).collect();
         for edit in edits {
-            cluster.apply(Event::Edit(others[0], Box::new(edit)));
-            cluster.exchange(&others)?;
+            cluster.apply(Event::EditsManifests(others[0], Box::new(edit)));
+            cluster.gossip_until_converged(&others)?;
         }
-        let has = cluster.nodes[others[0]].has.clone();
-        // It starts alone, and gives addresses out before it hears of anybody.
+        let allocated = cluster.nodes[others[0]].addresses.clone();
+        // The node starts in isolation, and allocates addresses before it receives any gossip.
         cluster.apply(Event::Restarts(away, 0));
-        cluster.apply(Event::Reads(away));
-        cluster.settle()?;
-        // Who had none may have one by now.
-        for (name, addresses) in &has {
-            prop_assert_eq!(cluster.nodes[away].has.get(name), Some(addresses), "{}", name);
+        cluster.apply(Event::ReloadsManifests(away));
+        cluster.converge_and_check()?;
+        // Compare only the Services that had an address, because others may have got one since.
+        for (name, addresses) in &allocated {
+            prop_assert_eq!(cluster.nodes[away].addresses.get(name), Some(addresses), "{}", name);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! How full the pools are.
+//! Computes how many addresses of each pool are allocated and free.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -6,151 +6,166 @@ use std::{
 };
 
 use lb_common::Family;
-use lb_model::{AddressRange, BalancerName, Pool};
-use lb_node::dhcp::mac_of;
+use lb_model::{AddressRange, LoadBalancerName, Pool};
+use lb_node::dhcp::derive_client_mac;
 use serde::{Deserialize, Serialize};
 
-use super::{Assignment, choose::is_buggy, in_use::Holdings};
+use super::{Assignment, choose::is_buggy_ip, in_use::AddressesInUse};
 
-/// Addresses by family.
+/// A number of addresses for each IP family.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Count {
-    /// IPv4.
+pub struct AddressCount {
+    /// The number of IPv4 addresses.
     pub v4: u64,
-    /// IPv6; `u64::MAX` stands for that or more.
+    /// The number of IPv6 addresses. Saturates at `u64::MAX`.
     pub v6: u64,
 }
 
-impl Count {
+impl AddressCount {
     fn add(&mut self, family: Family, count: u128) {
         let count = u64::try_from(count).unwrap_or(u64::MAX);
-        let of = match family {
+        let total = match family {
             Family::V4 => &mut self.v4,
             Family::V6 => &mut self.v6,
         };
-        *of = of.saturating_add(count);
+        *total = total.saturating_add(count);
     }
 
-    /// What is left of a size; of one that was too large to count, all.
-    fn left(size: u64, less: u64) -> u64 {
+    /// Returns `size` minus `used`. A size that has saturated at `u64::MAX` stays saturated.
+    fn remaining(size: u64, used: u64) -> u64 {
         match size {
             u64::MAX => u64::MAX,
-            size => size.saturating_sub(less),
+            size => size.saturating_sub(used),
         }
     }
 }
 
-/// A pool and what is taken of it.
+/// The configuration and address usage of one pool.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PoolUse {
-    /// Its name.
+pub struct PoolUsage {
+    /// The name of the IPAddressPool.
     pub name: String,
-    /// `first-last`, in the order in which they are given out.
+    /// The pool's address ranges as `first-last`, in allocation order.
     pub ranges: Vec<String>,
-    /// Whether Services get one without asking for this pool.
+    /// Whether the pool allocates addresses to Services that do not request it.
     pub auto_assign: bool,
-    /// Whether it leaves out IPv4 addresses that end in .0 or .255.
+    /// Whether the pool skips IPv4 addresses that end in .0 or .255.
     pub avoid_buggy_ips: bool,
-    /// Whether it is for some Services only.
+    /// Whether a `serviceAllocation` restricts the pool to certain Services.
     pub restricted: bool,
-    /// The advertisements that announce it; none: it is not announced.
+    /// The names of the L2Advertisements that select the pool. Empty if the pool is not announced
+    /// by ARP or NDP.
     pub advertisements: Vec<String>,
-    /// How many addresses there are to give out.
-    pub size: Count,
-    /// How many are given out; one that is shared counts once.
-    pub in_use: Count,
-    /// How many are left: not in use, and nobody's else: nodes and external IPs have theirs.
-    pub free: Count,
-    /// Who has which.
-    pub given: BTreeMap<IpAddr, Vec<BalancerName>>,
-    /// Addresses of older prefixes that are still served.
+    /// The total number of addresses in the pool, without those that `avoid_buggy_ips` excludes.
+    pub size: AddressCount,
+    /// The number of allocated addresses. A shared address counts once.
+    pub in_use: AddressCount,
+    /// The number of addresses that are neither allocated nor reserved, as node addresses and
+    /// external IPs are.
+    pub free: AddressCount,
+    /// The Services that use each allocated address.
+    #[serde(rename = "given")]
+    pub allocations: BTreeMap<IpAddr, Vec<LoadBalancerName>>,
+    /// The addresses in older IPv6 prefixes that are still served.
     #[serde(default)]
     pub deprecated: BTreeSet<IpAddr>,
-    /// The hardware address by which the DHCP server knows each lease.
+    /// The client MAC address under which each address is leased from the DHCP server.
     #[serde(default)]
-    pub leases: BTreeMap<IpAddr, String>,
+    #[serde(rename = "leases")]
+    pub dhcp_client_macs: BTreeMap<IpAddr, String>,
 }
 
-/// The pools of an assignment, by name.
-pub fn usage(assignment: &Assignment) -> Vec<PoolUse> {
+/// Computes the usage of each pool in an assignment, ordered by pool name.
+pub fn pool_usage(assignment: &Assignment) -> Vec<PoolUsage> {
     let desired = &assignment.desired;
-    let mut holders: BTreeMap<IpAddr, Vec<BalancerName>> = BTreeMap::new();
+    let mut holders: BTreeMap<IpAddr, Vec<LoadBalancerName>> = BTreeMap::new();
     for (name, addresses) in &assignment.addresses {
         for ip in addresses {
             holders.entry(*ip).or_default().push(name.clone());
         }
     }
-    let avoided = Holdings::of_others(desired);
+    let reserved = AddressesInUse::reserved_addresses(desired);
     let pools = desired.pools.iter();
     let usage = pools.map(|(name, pool)| {
-        let mut size = Count::default();
+        let mut size = AddressCount::default();
         for range in &pool.ranges {
-            let leaves_out = pool.avoid_buggy_ips;
-            size.add(Family::of(range.first), count(range, leaves_out));
+            let avoid_buggy_ips = pool.avoid_buggy_ips;
+            size.add(
+                Family::of(range.first),
+                count_addresses(range, avoid_buggy_ips),
+            );
         }
-        let given: BTreeMap<_, _> = within(pool, &holders)
+        let allocations: BTreeMap<_, _> = entries_in_pool(pool, &holders)
             .map(|(ip, names)| (*ip, names.clone()))
             .collect();
-        let mut in_use = Count::default();
-        for ip in given.keys() {
+        let mut in_use = AddressCount::default();
+        for ip in allocations.keys() {
             in_use.add(Family::of(*ip), 1);
         }
-        let mut gone = in_use;
-        let theirs: BTreeSet<_> = avoided
+        let mut unavailable = in_use;
+        let reserved_in_pool: BTreeSet<_> = reserved
             .iter()
-            .filter(|ip| !given.contains_key(ip) && is_of(pool, **ip))
+            .filter(|ip| !allocations.contains_key(ip) && is_allocatable(pool, **ip))
             .collect();
-        for ip in theirs {
-            gone.add(Family::of(*ip), 1);
+        for ip in reserved_in_pool {
+            unavailable.add(Family::of(*ip), 1);
         }
-        let leases = desired.learned.leases.iter().filter_map(|(client, it)| {
-            Some((IpAddr::V4(*it.as_ref().ok()?), mac_of(client).to_string()))
-        });
-        let advertisements = desired.advertisements.iter();
-        PoolUse {
+        let leases = desired
+            .dynamic_addresses
+            .leases
+            .iter()
+            .filter_map(|(client, lease)| {
+                Some((
+                    IpAddr::V4(*lease.as_ref().ok()?),
+                    derive_client_mac(client).to_string(),
+                ))
+            });
+        let advertisements = desired.l2_advertisements.iter();
+        PoolUsage {
             name: name.clone(),
             ranges: pool.ranges.iter().map(ToString::to_string).collect(),
             auto_assign: pool.auto_assign,
             avoid_buggy_ips: pool.avoid_buggy_ips,
             restricted: pool.allocation.is_some(),
             advertisements: advertisements
-                .filter(|(_, it)| it.pools.contains(name))
+                .filter(|(_, advertisement)| advertisement.pools.contains(name))
                 .map(|(name, _)| name.clone())
                 .collect(),
             size,
             in_use,
-            free: Count {
-                v4: Count::left(size.v4, gone.v4),
-                v6: Count::left(size.v6, gone.v6),
+            free: AddressCount {
+                v4: AddressCount::remaining(size.v4, unavailable.v4),
+                v6: AddressCount::remaining(size.v6, unavailable.v6),
             },
-            given,
-            deprecated: pool.deprecated.clone(),
-            leases: leases.filter(|(ip, _)| pool.contains(*ip)).collect(),
+            allocations,
+            deprecated: pool.deprecated_addresses.clone(),
+            dhcp_client_macs: leases.filter(|(ip, _)| pool.contains(*ip)).collect(),
         }
     });
     usage.collect()
 }
 
-fn within<'a, T>(
+fn entries_in_pool<'a, T>(
     pool: &'a Pool,
     by_address: &'a BTreeMap<IpAddr, T>,
 ) -> impl Iterator<Item = (&'a IpAddr, &'a T)> {
     by_address.iter().filter(|(ip, _)| pool.contains(**ip))
 }
 
-/// Whether the pool gives this address out.
-fn is_of(pool: &Pool, ip: IpAddr) -> bool {
-    pool.contains(ip) && !(pool.avoid_buggy_ips && is_buggy(ip))
+/// Returns whether `ip` is in the pool and not excluded by `avoidBuggyIPs`.
+fn is_allocatable(pool: &Pool, ip: IpAddr) -> bool {
+    pool.contains(ip) && !(pool.avoid_buggy_ips && is_buggy_ip(ip))
 }
 
-/// How many addresses a range has, with or without those that are buggy.
-fn count(range: &AddressRange, leaves_out: bool) -> u128 {
+/// Counts the addresses in a range. With `avoid_buggy_ips`, omits IPv4 addresses that end in .0 or
+/// .255.
+fn count_addresses(range: &AddressRange, avoid_buggy_ips: bool) -> u128 {
     match (range.first, range.last) {
         (IpAddr::V4(first), IpAddr::V4(last)) => {
             let (first, end) = (u128::from(first.to_bits()), u128::from(last.to_bits()) + 1);
-            // Those below a number that end in 0, and those that end in 255.
+            // Counts the addresses below a bound that end in .0 or .255.
             let buggy = |below: u128| below.div_ceil(256) + below / 256;
-            let buggy = if leaves_out {
+            let buggy = if avoid_buggy_ips {
                 buggy(end) - buggy(first)
             } else {
                 0
@@ -169,13 +184,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_range_counts_its_addresses_less_those_that_are_left_out() {
-        let count = |first: &str, last: &str, leaves_out| {
+    fn range_size_excludes_buggy_ips_only_when_requested() {
+        let count = |first: &str, last: &str, avoid_buggy_ips| {
             let range = AddressRange {
                 first: first.parse().expect("address"),
                 last: last.parse().expect("address"),
             };
-            count(&range, leaves_out)
+            count_addresses(&range, avoid_buggy_ips)
         };
         assert_eq!(count("10.0.0.0", "10.0.0.255", false), 256);
         assert_eq!(count("10.0.0.0", "10.0.0.255", true), 254);

@@ -1,28 +1,28 @@
-//! What the API server says to a write.
+//! Classifies the errors that the Kubernetes API server returns for a write.
 
-/// HTTP's status of a write that is not allowed, or goes where nothing may be made any more.
+/// HTTP status of a write that is not permitted, or that targets a terminating namespace.
 const FORBIDDEN: u16 = 403;
-/// The same of one to what has changed since it was read.
+/// HTTP status of a write to an object that has changed since it was read.
 const CONFLICT: u16 = 409;
-/// The same of one to what is not there.
+/// HTTP status of a write to an object that does not exist.
 const NOT_FOUND: u16 = 404;
 
-/// Whether an object was changed by somebody else since it was read.
+/// Checks whether a write failed because the object was modified since it was read (409 Conflict).
 pub(crate) fn is_conflict(error: &kube::Error) -> bool {
-    has_code(error, CONFLICT)
+    has_status_code(error, CONFLICT)
 }
 
-/// Whether an object is not there any more.
-pub(crate) fn is_gone(error: &kube::Error) -> bool {
-    has_code(error, NOT_FOUND)
+/// Checks whether a request failed because the object does not exist (404 Not Found).
+pub(crate) fn is_not_found(error: &kube::Error) -> bool {
+    has_status_code(error, NOT_FOUND)
 }
 
-/// Whether the API server would refuse it again.
-pub(crate) fn is_refused(error: &kube::Error) -> bool {
-    has_code(error, FORBIDDEN) || has_code(error, NOT_FOUND)
+/// Checks whether retrying the request is pointless (403 Forbidden or 404 Not Found).
+pub(crate) fn is_forbidden_or_not_found(error: &kube::Error) -> bool {
+    has_status_code(error, FORBIDDEN) || has_status_code(error, NOT_FOUND)
 }
 
-fn has_code(error: &kube::Error, code: u16) -> bool {
+fn has_status_code(error: &kube::Error, code: u16) -> bool {
     matches!(error, kube::Error::Api(status) if status.code == code)
 }
 
@@ -42,7 +42,7 @@ mod tests {
     fn errors_are_classified_by_http_status_whatever_their_reason() {
         // The API server answers in plain text if a CRD is not installed.
         let missing_crd = make_error(404, "Failed to parse error data");
-        assert!(is_gone(&missing_crd) && is_refused(&missing_crd));
+        assert!(is_not_found(&missing_crd) && is_forbidden_or_not_found(&missing_crd));
         // Another controller has created the Lease first.
         assert!(is_conflict(&make_error(409, "AlreadyExists")));
     }

@@ -1,8 +1,8 @@
-//! Writes into a cluster which Services this node announces: by a ServiceL2Status or a ServiceBGPStatus for
-//! each, as MetalLB's speaker does. Events tell where an address has come here or is announced by nobody, and
-//! when a session with a router begins or ends.
+//! Reports to the Kubernetes API which Services this node announces, with one ServiceL2Status or
+//! ServiceBGPStatus for each, as MetalLB's speaker does. Publishes Events when this node starts to
+//! announce a Service, when a Service cannot be announced, and when a BGP session goes up or down.
 //!
-//! What cannot be told is tried again, and disturbs nobody: no packet depends on it.
+//! Failed writes are retried. Packet forwarding does not depend on them.
 
 mod events;
 mod objects;
@@ -19,286 +19,331 @@ use kube::{
     api::{Patch, PatchParams},
     runtime::{events::EventType, utils::Backoff, watcher::DefaultBackoff},
 };
-use lb_model::{BalancerName, Learned};
+use lb_model::{DynamicAddresses, LoadBalancerName};
 use lb_source::{
-    cluster::{Cluster, causes},
+    cluster::{KubeSource, format_kube_error},
     metallb::types::{ServiceBgpStatusSpec, ServiceL2Status, ServiceL2StatusSpec},
 };
 use serde_json::{Value, json};
 use tokio::{sync::watch, time::sleep};
 
 use self::{
-    events::Events,
-    objects::{Objects, object},
+    events::EventPublisher,
+    objects::{StatusObjects, status_object_name},
 };
-use crate::k8s::errors::is_gone;
+use crate::k8s::errors::is_not_found;
 
-/// Who writes, as objects and events name it.
-const WRITER: &str = "naru-agent";
-/// MetalLB's labels of the objects.
-const NODE: &str = "metallb.io/node";
-const SERVICE: &str = "metallb.io/service-name";
-const NAMESPACE: &str = "metallb.io/service-namespace";
-/// Label of the objects that the controller reads, and annotation with the addresses that no Service
-/// can have.
-pub const UNUSABLE: &str = "naru.dev/unusable";
-/// Annotation with prefixes and leases.
-const LEARNED: &str = "naru.dev/learned";
-/// How often what stands there is compared with what should: another node that was slow to hear of
-/// a change may have taken it away.
-const REFRESH: Duration = Duration::from_secs(60);
-/// The longest pause before what has failed is tried again.
-const LONGEST: Duration = Duration::from_secs(30);
+/// The agent's name as field manager in server-side apply, and as reporting controller in Events.
+const FIELD_MANAGER: &str = "naru-agent";
+/// The labels that MetalLB puts on its status objects: node, Service name and Service namespace.
+const NODE_LABEL: &str = "metallb.io/node";
+const SERVICE_NAME_LABEL: &str = "metallb.io/service-name";
+const SERVICE_NAMESPACE_LABEL: &str = "metallb.io/service-namespace";
+/// As a label, marks the objects in which agents report to the controller. As an annotation, lists
+/// the addresses that must not be allocated.
+pub const UNUSABLE_KEY: &str = "naru.dev/unusable";
+/// The annotation in which an agent reports IPv6 prefixes and DHCP leases to the controller.
+const LEARNED_ANNOTATION: &str = "naru.dev/learned";
+/// The interval at which the status objects are listed again and repaired. A node with an outdated
+/// view may have deleted one of them.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
+/// The maximum delay before a failed write is retried.
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
-/// The Services whose addresses this node announces: on the LAN with the interfaces that it does so on, none
-/// of them for all that it is attached to; by BGP with the routers' names.
-pub type Announced = BTreeMap<BalancerName, BTreeSet<String>>;
+/// The Services that this node announces. For L2, each maps to interface names, and an empty set
+/// means all attached interfaces. For BGP, each maps to peer names.
+pub type AnnouncedServices = BTreeMap<LoadBalancerName, BTreeSet<String>>;
 
-/// What there is to write.
+/// The state of this node that the agent reports to the Kubernetes API.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Status {
-    /// What this node announces on the LAN.
-    pub announced: Announced,
-    /// What it tells routers.
-    pub routed: Announced,
-    /// The routers by name, with their addresses, and why there is no session.
-    pub sessions: BTreeMap<String, (String, Option<String>)>,
-    /// Services whose addresses are not announced, and why.
-    pub failures: BTreeMap<BalancerName, String>,
-    /// Services that fail their self-test on this node, and where their packets get lost.
-    pub failed_self_tests: BTreeMap<BalancerName, String>,
-    /// Addresses of pools that no Service can have, and why.
-    pub unusable: BTreeMap<IpAddr, String>,
-    /// Prefixes and leases; none where another node tells them.
-    pub learned: Option<Learned>,
+pub struct ReportedStatus {
+    /// The Services that this node announces by ARP and NDP.
+    pub l2_announcements: AnnouncedServices,
+    /// The Services that this node advertises by BGP.
+    pub bgp_announcements: AnnouncedServices,
+    /// The BGP sessions by peer name: the peer's address and, if the session is down, the reason.
+    pub bgp_sessions: BTreeMap<String, (String, Option<String>)>,
+    /// The Services whose addresses are not announced, each with the reason.
+    pub announce_failures: BTreeMap<LoadBalancerName, String>,
+    /// The Services that fail their self-test on this node, each with a description of where its
+    /// packets are lost.
+    pub failed_self_tests: BTreeMap<LoadBalancerName, String>,
+    /// The pool addresses that must not be allocated to any Service, each with the reason.
+    pub unusable_addresses: BTreeMap<IpAddr, String>,
+    /// The IPv6 prefixes and DHCP leases of all nodes. `None` if another node reports them.
+    pub dynamic_addresses: Option<DynamicAddresses>,
 }
 
-/// What an object says of prefixes and leases.
-pub fn learned(object: &ObjectMeta) -> Option<Learned> {
-    serde_json::from_str(object.annotations.as_ref()?.get(LEARNED)?).ok()
+/// Parses the IPv6 prefixes and DHCP leases that an agent has reported in an object's annotation.
+pub fn parse_dynamic_addresses(object: &ObjectMeta) -> Option<DynamicAddresses> {
+    serde_json::from_str(object.annotations.as_ref()?.get(LEARNED_ANNOTATION)?).ok()
 }
 
-/// What an object says of addresses that no Service can have, and the node that says it.
-pub fn unusable(object: &ObjectMeta) -> Option<(String, BTreeMap<IpAddr, String>)> {
-    let node = object.labels.as_ref()?.get(NODE)?;
-    let text = object.annotations.as_ref()?.get(UNUSABLE)?;
+/// Parses the unusable addresses that an agent has reported in an object's annotation. Returns them
+/// with the name of the reporting node.
+pub fn parse_unusable_addresses(object: &ObjectMeta) -> Option<(String, BTreeMap<IpAddr, String>)> {
+    let node = object.labels.as_ref()?.get(NODE_LABEL)?;
+    let text = object.annotations.as_ref()?.get(UNUSABLE_KEY)?;
     Some((node.clone(), serde_json::from_str(text).ok()?))
 }
 
-/// Writes in a task of its own, until it is dropped.
+/// A handle to the background task that writes this node's status to the Kubernetes API. Dropping
+/// the handle stops the task.
 #[derive(Debug)]
-pub struct StatusWriter(watch::Sender<Option<Status>>);
+pub struct StatusWriter(watch::Sender<Option<ReportedStatus>>);
 
 impl StatusWriter {
-    /// Begins for a node. Needs a running tokio runtime.
-    pub fn start(cluster: Cluster, node: String) -> Self {
-        let (sender, wanted) = watch::channel(None);
-        tokio::spawn(run(cluster, node, wanted));
+    /// Spawns the status writer task for `node`. Requires a running tokio runtime.
+    pub fn start(cluster: KubeSource, node: String) -> Self {
+        let (sender, status_updates) = watch::channel(None);
+        tokio::spawn(run_status_writer(cluster, node, status_updates));
         Self(sender)
     }
 
-    /// What holds from now on.
-    pub fn write(&self, status: Status) {
-        self.0.send_if_modified(|it| {
-            let modified = it.as_ref() != Some(&status);
-            *it = Some(status);
+    /// Sets the status to report. The background task writes it if it has changed.
+    pub fn set_status(&self, status: ReportedStatus) {
+        self.0.send_if_modified(|current| {
+            let modified = current.as_ref() != Some(&status);
+            *current = Some(status);
             modified
         });
     }
 }
 
-async fn run(cluster: Cluster, node: String, mut wanted: watch::Receiver<Option<Status>>) {
+async fn run_status_writer(
+    cluster: KubeSource,
+    node: String,
+    mut status_updates: watch::Receiver<Option<ReportedStatus>>,
+) {
     let mut backoff = DefaultBackoff::default();
-    let mut written: Option<Written> = None;
-    let mut failure = None;
-    if wanted.wait_for(Option::is_some).await.is_err() {
+    let mut reporter: Option<StatusReporter> = None;
+    let mut last_error = None;
+    if status_updates.wait_for(Option::is_some).await.is_err() {
         return;
     }
     loop {
-        let Status {
-            announced,
-            routed,
-            sessions,
-            failures,
+        let ReportedStatus {
+            l2_announcements,
+            bgp_announcements,
+            bgp_sessions,
+            announce_failures,
             failed_self_tests,
-            unusable,
-            learned,
-        } = wanted.borrow_and_update().clone().unwrap_or_default();
-        if written.is_none()
+            unusable_addresses,
+            dynamic_addresses,
+        } = status_updates
+            .borrow_and_update()
+            .clone()
+            .unwrap_or_default();
+        if reporter.is_none()
             && let Ok(client) = cluster.client().await
         {
-            written = Some(Written::new(client, &node));
+            reporter = Some(StatusReporter::new(client, &node));
         }
-        let told = match &mut written {
-            Some(written) => {
-                let told = written.on_lan.write(&announced, &written.events).await;
-                let told = told.and(written.by_router.write(&routed, &written.events).await);
-                let told = told.and(written.write_sessions(sessions).await);
-                let told = told.and(written.write_failures("announceFailed", failures).await);
-                let told = told.and(
-                    written
-                        .write_failures("selfTestFailed", failed_self_tests)
+        let result = match &mut reporter {
+            Some(reporter) => {
+                let result = reporter
+                    .l2_statuses
+                    .reconcile(&l2_announcements, &reporter.events)
+                    .await;
+                let result = result.and(
+                    reporter
+                        .bgp_statuses
+                        .reconcile(&bgp_announcements, &reporter.events)
                         .await,
                 );
-                let told = told.and(written.write_unusable(unusable).await);
-                let told = told.and(written.write_learned(learned).await);
-                told.map_err(|it| causes(&it))
+                let result = result.and(reporter.publish_session_events(bgp_sessions).await);
+                let result = result.and(
+                    reporter
+                        .publish_failure_events("announceFailed", announce_failures)
+                        .await,
+                );
+                let result = result.and(
+                    reporter
+                        .publish_failure_events("selfTestFailed", failed_self_tests)
+                        .await,
+                );
+                let result =
+                    result.and(reporter.report_unusable_addresses(unusable_addresses).await);
+                let result = result.and(reporter.report_dynamic_addresses(dynamic_addresses).await);
+                result.map_err(|error| format_kube_error(&error))
             }
-            // Whoever follows the cluster says why.
+            // The Kubernetes source already logs the cause.
             None => Err("the API server's address is unknown".to_owned()),
         };
-        let pause = match &told {
+        let pause = match &result {
             Ok(()) => {
                 backoff.reset();
-                REFRESH
+                RESYNC_INTERVAL
             }
-            Err(_) => backoff.next().unwrap_or(LONGEST),
+            Err(_) => backoff.next().unwrap_or(MAX_BACKOFF),
         };
-        let now = told.err();
-        if let Some(error) = now.as_ref().filter(|it| failure.as_ref() != Some(*it)) {
-            tracing::warn!("what this node announces cannot be written to the cluster: {error}");
+        let current_error = result.err();
+        if let Some(error) = current_error
+            .as_ref()
+            .filter(|error| last_error.as_ref() != Some(*error))
+        {
+            tracing::warn!("cannot write this node's status to the cluster: {error}");
         }
-        failure = now;
+        last_error = current_error;
         tokio::select! {
             () = sleep(pause) => {
-                if let Some(written) = &mut written {
-                    (written.on_lan.told, written.by_router.told) = (None, None);
-                    written.learned = None;
+                if let Some(reporter) = &mut reporter {
+                    (reporter.l2_statuses.written, reporter.bgp_statuses.written) = (None, None);
+                    reporter.reported_dynamic_addresses = None;
                 }
             }
-            changed = wanted.changed() => if changed.is_err() {
+            changed = status_updates.changed() => if changed.is_err() {
                 return;
             }
         }
     }
 }
 
-/// What was written, and by what means.
-struct Written {
-    events: Events,
-    on_lan: Objects<ServiceL2StatusSpec>,
-    by_router: Objects<ServiceBgpStatusSpec>,
-    /// Whether there is a session with a router, as an event tells.
-    sessions: BTreeMap<String, bool>,
-    /// The notes of the Warning events that were published, by reason and Service.
-    failures: BTreeMap<&'static str, BTreeMap<BalancerName, String>>,
-    /// Addresses that its own object names; none where that is to be looked up.
-    unusable: Option<BTreeMap<IpAddr, String>>,
-    /// What this node has told of prefixes and leases.
-    learned: Option<Learned>,
+/// Writes the status objects and Events, and caches what it has written to avoid repeating it.
+struct StatusReporter {
+    events: EventPublisher,
+    l2_statuses: StatusObjects<ServiceL2StatusSpec>,
+    bgp_statuses: StatusObjects<ServiceBgpStatusSpec>,
+    /// Whether each BGP peer's session was up when the last Event about it was published.
+    published_session_states: BTreeMap<String, bool>,
+    /// The messages of the Warning Events that were published, by Event reason and Service.
+    published_failures: BTreeMap<&'static str, BTreeMap<LoadBalancerName, String>>,
+    /// The unusable addresses that this node last wrote. `None` before the first write.
+    reported_unusable: Option<BTreeMap<IpAddr, String>>,
+    /// The IPv6 prefixes and DHCP leases that this node last wrote.
+    reported_dynamic_addresses: Option<DynamicAddresses>,
 }
 
-impl Written {
+impl StatusReporter {
     fn new(client: Client, node: &str) -> Self {
-        let events = Events {
+        let events = EventPublisher {
             client,
             node: node.to_owned(),
         };
         Self {
-            on_lan: Objects::new(&events),
-            by_router: Objects::new(&events),
+            l2_statuses: StatusObjects::new(&events),
+            bgp_statuses: StatusObjects::new(&events),
             events,
-            sessions: BTreeMap::new(),
-            failures: BTreeMap::new(),
-            unusable: None,
-            learned: None,
+            published_session_states: BTreeMap::new(),
+            published_failures: BTreeMap::new(),
+            reported_unusable: None,
+            reported_dynamic_addresses: None,
         }
     }
 
-    /// Says of routers when a session begins, and why it ends or cannot begin.
-    async fn write_sessions(
+    /// Publishes an Event for each BGP peer whose session has gone up or down. The Event for a
+    /// session that is down includes the reason.
+    async fn publish_session_events(
         &mut self,
         sessions: BTreeMap<String, (String, Option<String>)>,
     ) -> kube::Result<()> {
-        self.sessions.retain(|name, _| sessions.contains_key(name));
-        for (name, (address, why)) in sessions {
-            let up = why.is_none();
-            if self.sessions.get(&name) == Some(&up) {
+        self.published_session_states
+            .retain(|name, _| sessions.contains_key(name));
+        for (name, (address, cause)) in sessions {
+            let up = cause.is_none();
+            if self.published_session_states.get(&name) == Some(&up) {
                 continue;
             }
             let node = &self.events.node;
-            let (type_, reason, note) = match why {
+            let (type_, reason, note) = match cause {
                 None => {
                     let note = format!("node {node:?} has a BGP session with {address}");
                     (EventType::Normal, "sessionUp", note)
                 }
-                Some(why) => {
-                    let note = format!("node {node:?} has no BGP session with {address}: {why}");
+                Some(cause) => {
+                    let note = format!("node {node:?} has no BGP session with {address}: {cause}");
                     (EventType::Warning, "sessionDown", note)
                 }
             };
-            self.events.of_router(&name, type_, reason, &note).await?;
-            self.sessions.insert(name, up);
+            self.events
+                .publish_for_bgp_peer(&name, type_, reason, &note)
+                .await?;
+            self.published_session_states.insert(name, up);
         }
         Ok(())
     }
 
-    /// Publishes a Warning event with this reason for each Service, once for as long as its note stays.
-    async fn write_failures(
+    /// Publishes a Warning Event with `reason` for each failing Service. Publishes it again only if
+    /// the message changes.
+    async fn publish_failure_events(
         &mut self,
         reason: &'static str,
-        failures: BTreeMap<BalancerName, String>,
+        failures: BTreeMap<LoadBalancerName, String>,
     ) -> kube::Result<()> {
-        let published = self.failures.entry(reason).or_default();
-        published.retain(|name, why| failures.get(name) == Some(why));
-        for (name, why) in failures {
+        let published = self.published_failures.entry(reason).or_default();
+        published.retain(|name, cause| failures.get(name) == Some(cause));
+        for (name, cause) in failures {
             if let Entry::Vacant(entry) = published.entry(name) {
                 let events = &self.events;
                 events
-                    .of_service(entry.key(), EventType::Warning, reason, &why)
+                    .publish_for_service(entry.key(), EventType::Warning, reason, &cause)
                     .await?;
-                entry.insert(why);
+                entry.insert(cause);
             }
         }
         Ok(())
     }
 
-    /// Says which addresses no Service can have, for whoever assigns them.
-    async fn write_unusable(&mut self, unusable: BTreeMap<IpAddr, String>) -> kube::Result<()> {
-        if self.unusable.as_ref() == Some(&unusable) {
+    /// Reports to the controller the addresses that must not be allocated, if they have changed.
+    async fn report_unusable_addresses(
+        &mut self,
+        unusable: BTreeMap<IpAddr, String>,
+    ) -> kube::Result<()> {
+        if self.reported_unusable.as_ref() == Some(&unusable) {
             return Ok(());
         }
         let node = &self.events.node;
-        let object = object::<ServiceL2StatusSpec>(node, &BalancerName(String::new()));
-        let said = (!unusable.is_empty()).then(|| json!(unusable));
-        self.write_finding(&object, UNUSABLE, said).await?;
-        self.unusable = Some(unusable);
+        let object =
+            status_object_name::<ServiceL2StatusSpec>(node, &LoadBalancerName(String::new()));
+        let value = (!unusable.is_empty()).then(|| json!(unusable));
+        self.write_annotation_object(&object, UNUSABLE_KEY, value)
+            .await?;
+        self.reported_unusable = Some(unusable);
         Ok(())
     }
 
-    /// Says what all nodes have learned. There is one object, so a dead node leaves nothing stale.
-    async fn write_learned(&mut self, learned: Option<Learned>) -> kube::Result<()> {
-        if let Some(news) = learned.as_ref().filter(|_| learned != self.learned) {
-            let said = (*news != Learned::default()).then(|| json!(news));
-            self.write_finding("naru-learned", LEARNED, said).await?;
+    /// Reports the IPv6 prefixes and DHCP leases of all nodes to the controller. All nodes share
+    /// one object, so a dead node leaves no stale data.
+    async fn report_dynamic_addresses(
+        &mut self,
+        dynamic_addresses: Option<DynamicAddresses>,
+    ) -> kube::Result<()> {
+        if let Some(changed) = dynamic_addresses
+            .as_ref()
+            .filter(|_| dynamic_addresses != self.reported_dynamic_addresses)
+        {
+            let value = (*changed != DynamicAddresses::default()).then(|| json!(changed));
+            self.write_annotation_object("naru-learned", LEARNED_ANNOTATION, value)
+                .await?;
         }
-        self.learned = learned;
+        self.reported_dynamic_addresses = dynamic_addresses;
         Ok(())
     }
 
-    /// Has an object tell the controller something in an annotation, or removes it.
-    async fn write_finding(
+    /// Stores `value` for the controller in the annotation `key` of a ServiceL2Status. Deletes the
+    /// object if `value` is `None`.
+    async fn write_annotation_object(
         &self,
         object: &str,
         key: &str,
-        said: Option<Value>,
+        value: Option<Value>,
     ) -> kube::Result<()> {
-        let Some(said) = said else {
-            return self.on_lan.delete(object).await;
+        let Some(value) = value else {
+            return self.l2_statuses.delete(object).await;
         };
-        let whole = Patch::Apply(json!({
+        let patch = Patch::Apply(json!({
             "apiVersion": ServiceL2Status::api_version(&()),
             "kind": ServiceL2Status::kind(&()),
             "metadata": {
                 "name": object,
-                "labels": { NODE: self.events.node, UNUSABLE: "true" },
-                "annotations": { key: said.to_string() },
+                "labels": { NODE_LABEL: self.events.node, UNUSABLE_KEY: "true" },
+                "annotations": { key: value.to_string() },
             },
             "spec": {},
         }));
-        let params = PatchParams::apply(WRITER).force();
-        match self.on_lan.api.patch(object, &params, &whole).await {
-            Err(error) if !is_gone(&error) => Err(error),
+        let params = PatchParams::apply(FIELD_MANAGER).force();
+        match self.l2_statuses.api.patch(object, &params, &patch).await {
+            Err(error) if !is_not_found(&error) => Err(error),
             _ => Ok(()),
         }
     }

@@ -13,52 +13,56 @@ use std::{
 use lb_node::datapath::ConnectPrograms;
 use lb_source::tcp_table;
 
-use super::role::{Proxy, Sighting};
+use super::role::{DetectedProxy, Proxy};
 
 /// kube-proxy's port for `/healthz`.
 pub(crate) const HEALTHZ_PORT: u16 = 10256;
 /// kube-proxy's port for `/metrics`.
 const METRICS_PORT: u16 = 10249;
-/// The metric that kube-proxy sets once its rules are in place.
-const LAST_SYNC: &str = "kubeproxy_sync_proxy_rules_last_timestamp_seconds";
-/// Interval of process scans, which cost a system call for each process of the node.
-const SCAN: Duration = Duration::from_secs(3);
+/// The metric that kube-proxy sets once it has programmed its rules.
+const LAST_SYNC_METRIC: &str = "kubeproxy_sync_proxy_rules_last_timestamp_seconds";
+/// The minimum interval between scans of `/proc`, which cost a system call for each process on the
+/// node.
+const PROCESS_SCAN_INTERVAL: Duration = Duration::from_secs(3);
 const METRICS_TIMEOUT: Duration = Duration::from_secs(1);
-const METRICS_LIMIT: u64 = 4 << 20;
+const MAX_METRICS_BYTES: u64 = 4 << 20;
 
-pub(super) struct Detector {
-    programs: ConnectPrograms,
-    /// Ports that the agent itself listens on.
+pub(super) struct ProxyDetector {
+    connect_programs: ConnectPrograms,
+    /// The ports that the agent itself listens on, which must not be mistaken for kube-proxy's.
     own_ports: Vec<u16>,
-    processes: Vec<Proxy>,
-    scanned: Option<Instant>,
-    warned: bool,
+    proxy_processes: Vec<Proxy>,
+    last_process_scan: Option<Instant>,
+    warned_about_tcp_table: bool,
 }
 
-impl Detector {
+impl ProxyDetector {
     pub(super) fn new(cgroup: PathBuf, own_ports: Vec<u16>) -> Self {
         Self {
-            programs: ConnectPrograms::new(cgroup),
+            connect_programs: ConnectPrograms::new(cgroup),
             own_ports,
-            processes: Vec::new(),
-            scanned: None,
-            warned: false,
+            proxy_processes: Vec::new(),
+            last_process_scan: None,
+            warned_about_tcp_table: false,
         }
     }
 
-    /// Looks for a proxy. With `check_sync`, also asks kube-proxy whether it has written its rules.
-    /// Blocks.
-    pub(super) fn detect(&mut self, check_sync: bool) -> Option<Sighting> {
+    /// Detects another service proxy on this node. With `check_sync`, also reads kube-proxy's
+    /// metrics to learn whether it has programmed its rules. This call blocks.
+    pub(super) fn detect(&mut self, check_sync: bool) -> Option<DetectedProxy> {
         if let Some(proxy) = self.find_ebpf_proxy() {
             let synced = None;
-            return Some(Sighting { proxy, synced });
+            return Some(DetectedProxy { proxy, synced });
         }
-        if self.scanned.is_none_or(|at| at.elapsed() >= SCAN) {
-            self.processes = scan_processes();
-            self.scanned = Some(Instant::now());
+        if self
+            .last_process_scan
+            .is_none_or(|last_scan| last_scan.elapsed() >= PROCESS_SCAN_INTERVAL)
+        {
+            self.proxy_processes = scan_processes();
+            self.last_process_scan = Some(Instant::now());
         }
-        let listeners = tcp_table::listeners().unwrap_or_else(|error| {
-            if !std::mem::replace(&mut self.warned, true) {
+        let listeners = tcp_table::listening_addresses().unwrap_or_else(|error| {
+            if !std::mem::replace(&mut self.warned_about_tcp_table, true) {
                 tracing::warn!("cannot look for kube-proxy's ports in /proc/net/tcp: {error}");
             }
             Vec::new()
@@ -69,7 +73,7 @@ impl Detector {
         };
         let metrics = listener(METRICS_PORT);
         let listens = metrics.or(listener(HEALTHZ_PORT)).is_some();
-        let runs = |proxy| self.processes.contains(&proxy);
+        let runs = |proxy| self.proxy_processes.contains(&proxy);
         let proxy = if runs(Proxy::KubeRouter) {
             Proxy::KubeRouter
         } else if runs(Proxy::KubeProxy) {
@@ -84,17 +88,20 @@ impl Detector {
         let metrics = metrics.filter(|_| check_sync);
         let page = metrics.and_then(|address| fetch_metrics(*address).ok());
         let synced = page.and_then(|page| has_synced(&page));
-        Some(Sighting { proxy, synced })
+        Some(DetectedProxy { proxy, synced })
     }
 
-    /// Recognizes Cilium and Calico by their data planes, which stay while their agents restart.
+    /// Detects Cilium and Calico by their eBPF data planes, which persist while their agents
+    /// restart.
     fn find_ebpf_proxy(&mut self) -> Option<Proxy> {
-        // Felix has this interface only in eBPF mode, where it always implements Services.
+        // Calico's Felix creates this interface only in eBPF mode, in which it always implements
+        // Services.
         if nix::net::if_::if_nametoindex("bpfin.cali").is_ok() {
             return Some(Proxy::Calico);
         }
-        // The query fails on a host without cgroup2, where neither can have attached a program.
-        let names = self.programs.names().ok()?;
+        // The query fails on a host without cgroup2, where neither Cilium nor Calico can have
+        // attached a program.
+        let names = self.connect_programs.program_names().ok()?;
         names.iter().find_map(|name| classify_program(name))
     }
 }
@@ -110,25 +117,24 @@ fn classify_program(name: &str) -> Option<Proxy> {
 /// Lists the proxies among the processes of this network namespace. Processes that end during the
 /// scan, or that the agent may not inspect, are skipped.
 fn scan_processes() -> Vec<Proxy> {
-    let own = fs::read_link("/proc/thread-self/ns/net").ok();
+    let own_netns = fs::read_link("/proc/thread-self/ns/net").ok();
     let inspect = |dir: &Path| {
         let name = fs::read_to_string(dir.join("comm")).ok()?;
         let arguments = || fs::read_to_string(dir.join("cmdline")).unwrap_or_default();
         let proxy = classify_process(name.trim_end(), arguments)?;
-        (Some(fs::read_link(dir.join("ns/net")).ok()?) == own).then_some(proxy)
+        (Some(fs::read_link(dir.join("ns/net")).ok()?) == own_netns).then_some(proxy)
     };
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     entries.filter_map(|entry| inspect(&entry.path())).collect()
 }
 
 fn classify_process(name: &str, command_line: impl Fn() -> String) -> Option<Proxy> {
-    let lacks = |flags: &[&str]| !command_line().split('\0').any(|arg| flags.contains(&arg));
+    let has_none_of = |flags: &[&str]| !command_line().split('\0').any(|arg| flags.contains(&arg));
     match name {
-        "kube-proxy" => lacks(&["--cleanup", "--cleanup=true", "--init-only", "--version"])
+        "kube-proxy" => has_none_of(&["--cleanup", "--cleanup=true", "--init-only", "--version"])
             .then_some(Proxy::KubeProxy),
-        "kube-router" => {
-            lacks(&["--run-service-proxy=false", "--cleanup-config"]).then_some(Proxy::KubeRouter)
-        }
+        "kube-router" => has_none_of(&["--run-service-proxy=false", "--cleanup-config"])
+            .then_some(Proxy::KubeRouter),
         "k3s" | "k3s-server" | "k3s-agent" => Some(Proxy::K3s),
         _ => None,
     }
@@ -143,14 +149,16 @@ fn fetch_metrics(mut address: SocketAddr) -> io::Result<String> {
     stream.set_read_timeout(Some(METRICS_TIMEOUT))?;
     stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")?;
     let mut page = String::new();
-    stream.take(METRICS_LIMIT).read_to_string(&mut page)?;
+    stream.take(MAX_METRICS_BYTES).read_to_string(&mut page)?;
     Ok(page)
 }
 
-/// Reads from kube-proxy's metrics whether it has written its rules. Returns `None` for another
-/// program's page.
+/// Returns whether kube-proxy's metrics page shows that it has programmed its rules. Returns `None`
+/// if the page is not kube-proxy's.
 fn has_synced(page: &str) -> Option<bool> {
-    let samples = page.lines().filter(|line| line.starts_with(LAST_SYNC));
+    let samples = page
+        .lines()
+        .filter(|line| line.starts_with(LAST_SYNC_METRIC));
     let mut values = samples.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
     let synced = values.any(|seconds| seconds > 0.0);
     page.contains("\nkubeproxy_").then_some(synced)
@@ -161,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_processes_that_serve_services_count() {
+    fn processes_count_as_proxies_only_if_they_implement_services() {
         let classify = |name, line: &str| classify_process(name, || line.replace(' ', "\0"));
         let kube_proxy = classify("kube-proxy", "kube-proxy --config=x");
         assert_eq!(kube_proxy, Some(Proxy::KubeProxy));
@@ -181,11 +189,14 @@ mod tests {
     }
 
     #[test]
-    fn metrics_show_the_first_sync() {
+    fn first_rule_sync_is_detected_from_kube_proxy_metrics() {
         let page = |sample: &str| format!("HTTP/1.0 200 OK\r\n\r\nkubeproxy_other 1\n{sample}\n");
-        let synced = format!("{LAST_SYNC}{{ip_family=\"IPv4\"}} 1.79e+09");
+        let synced = format!("{LAST_SYNC_METRIC}{{ip_family=\"IPv4\"}} 1.79e+09");
         assert_eq!(has_synced(&page(&synced)), Some(true));
-        assert_eq!(has_synced(&page(&format!("{LAST_SYNC} 0"))), Some(false));
+        assert_eq!(
+            has_synced(&page(&format!("{LAST_SYNC_METRIC} 0"))),
+            Some(false)
+        );
         assert_eq!(has_synced(&page("")), Some(false));
         assert_eq!(has_synced("HTTP/1.0 404 Not Found\r\n\r\n"), None);
     }

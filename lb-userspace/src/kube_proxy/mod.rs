@@ -1,7 +1,8 @@
-//! `--replace-kube-proxy`: who serves cluster IPs, node ports and health ports on this node.
+//! Implements `--replace-kube-proxy`: decides whether Naru or another proxy serves cluster IPs,
+//! node ports and health check ports on this node.
 //!
-//! With `auto`, a task observes the node once a second (`detect`) and updates the `role`. The
-//! cluster source then translates the Services with or without those frontends.
+//! With `auto`, a task inspects the node once a second (`detect`) and updates the decision
+//! (`role`). The Kubernetes source then translates the Services with or without those frontends.
 
 mod detect;
 mod role;
@@ -17,7 +18,7 @@ use std::{
 use k8s_openapi::api::core::v1::Pod;
 use kube::{Api, ResourceExt, api::ListParams};
 use lb_source::{
-    cluster::{Cluster, causes},
+    cluster::{KubeSource, format_kube_error},
     state_file,
 };
 use serde::{Deserialize, Serialize};
@@ -29,15 +30,16 @@ use tokio::{
 
 pub(crate) use self::detect::HEALTHZ_PORT;
 use self::{
-    detect::Detector,
-    role::{Observation, Proxy, Role},
+    detect::ProxyDetector,
+    role::{Observation, Proxy, ProxySelection},
 };
 
-/// Name of the file in the state directory.
-const FILE: &str = "service-proxy.json";
-const INTERVAL: Duration = Duration::from_secs(1);
-/// Interval of Pod lists while kube-proxy's Pod exists without its process.
-const POD_INTERVAL: Duration = Duration::from_secs(3);
+/// The file in the state directory that stores which proxy last served this node.
+const STATE_FILE: &str = "service-proxy.json";
+const DETECTION_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval at which Pods are listed while kube-proxy's Pod exists but its process is not
+/// running.
+const POD_LIST_INTERVAL: Duration = Duration::from_secs(3);
 const API_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The values of `--replace-kube-proxy`.
@@ -50,120 +52,125 @@ pub enum Mode {
     Auto,
 }
 
-/// The program that serves cluster IPs and node ports, as `naru status` shows it.
+/// The proxy that serves cluster IPs and node ports on this node, as shown by `naru status`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ServiceProxy {
+pub struct ServiceProxyStatus {
     /// The value of `--replace-kube-proxy`.
     pub mode: Mode,
-    /// `naru`, `kube-proxy`, `kube-router`, `cilium` or `calico`.
+    /// The name of the active proxy: `naru`, `kube-proxy`, `kube-router`, `cilium` or `calico`.
     pub served_by: String,
-    /// The reason, for people.
+    /// A human-readable explanation of why this proxy is the active one.
     pub reason: String,
 }
 
-impl ServiceProxy {
-    /// Returns whether Naru serves them.
-    pub fn is_naru(&self) -> bool {
+impl ServiceProxyStatus {
+    /// Returns whether Naru serves cluster IPs and node ports on this node.
+    pub fn is_served_by_naru(&self) -> bool {
         self.served_by == Proxy::Naru.name()
     }
 }
 
-/// The agent's view of the decision.
+/// The agent's handle to the decision whether Naru replaces kube-proxy.
 #[derive(Clone, Debug)]
-pub struct Handle {
-    /// The current decision.
-    pub status: watch::Receiver<ServiceProxy>,
-    /// Addresses where `/healthz` is served while Naru replaces kube-proxy.
-    pub healthz: Vec<SocketAddr>,
+pub struct ServiceProxyHandle {
+    /// The currently active service proxy, updated whenever the detection runs.
+    pub status: watch::Receiver<ServiceProxyStatus>,
+    /// The addresses on which `/healthz` is served while Naru replaces kube-proxy.
+    pub healthz_addresses: Vec<SocketAddr>,
 }
 
-/// The facts about this node that the detection needs.
+/// The facts about this node that service proxy detection needs.
 pub(crate) struct Node {
     pub(crate) name: String,
     pub(crate) state_dir: PathBuf,
-    /// The cgroup2 directory on which another proxy's socket programs would be.
+    /// The cgroup2 directory to which another proxy would attach its BPF socket programs.
     pub(crate) cgroup: PathBuf,
-    /// Ports that the agent itself binds.
+    /// The ports that the agent itself binds, which must not be mistaken for kube-proxy's.
     pub(crate) own_ports: Vec<u16>,
-    /// Whether an earlier agent's programs are attached.
-    pub(crate) attached: bool,
+    /// Whether an earlier agent's BPF programs are still attached.
+    pub(crate) programs_attached: bool,
 }
 
-/// The contents of [`FILE`].
+/// The JSON contents of [`STATE_FILE`]: the proxy that last served this node.
 #[derive(Serialize, Deserialize)]
-struct Stored {
+struct PersistedProxy {
     served_by: Proxy,
 }
 
-/// Makes the first decision and points `cluster` at it. With `auto`, keeps it up to date.
+/// Decides which proxy serves cluster IPs and node ports, and connects `cluster` to that decision.
+/// With `auto`, spawns a task that keeps the decision up to date.
 pub(crate) async fn start(
     mode: Mode,
     node: Node,
-    cluster: &mut Cluster,
-) -> watch::Receiver<ServiceProxy> {
-    let file = node.state_dir.join(FILE);
-    let describe = move |holder: Proxy, reason| ServiceProxy {
+    cluster: &mut KubeSource,
+) -> watch::Receiver<ServiceProxyStatus> {
+    let file = node.state_dir.join(STATE_FILE);
+    let describe = move |active_proxy: Proxy, reason| ServiceProxyStatus {
         mode,
-        served_by: holder.name().to_owned(),
+        served_by: active_proxy.name().to_owned(),
         reason,
     };
     if mode != Mode::Auto {
-        forget_holder(&file);
-        let (holder, reason) = match mode {
+        delete_persisted_proxy(&file);
+        let (active_proxy, reason) = match mode {
             Mode::False => (Proxy::KubeProxy, "--replace-kube-proxy=false"),
             _ => (Proxy::Naru, "--replace-kube-proxy=true"),
         };
-        cluster.beside_kube_proxy = Some(watch::channel(holder != Proxy::Naru).1);
-        return watch::channel(describe(holder, reason.to_owned())).1;
+        cluster.beside_kube_proxy = Some(watch::channel(active_proxy != Proxy::Naru).1);
+        return watch::channel(describe(active_proxy, reason.to_owned())).1;
     }
-    let mut observer = Observer {
-        detector: Arc::new(Mutex::new(Detector::new(node.cgroup, node.own_ports))),
+    let mut observer = ProxyObserver {
+        detector: Arc::new(Mutex::new(ProxyDetector::new(node.cgroup, node.own_ports))),
         cluster: cluster.clone(),
         node: node.name,
         pods: None,
-        warned: false,
+        warned_about_rbac: false,
     };
-    let stored = state_file::load::<Stored>(&file).map(|stored| stored.served_by);
-    let resumes = node.attached && stored == Some(Proxy::Naru);
-    let seen = observer.observe(resumes).await;
-    let mut role = Role::initial(stored, node.attached, &seen);
-    let reason = role.observe(&seen, Instant::now());
-    let (status, receiver) = watch::channel(describe(role.holder, reason));
-    let (beside, source) = watch::channel(role.holder != Proxy::Naru);
+    let stored = state_file::load::<PersistedProxy>(&file).map(|stored| stored.served_by);
+    let resumes = node.programs_attached && stored == Some(Proxy::Naru);
+    let observation = observer.observe(resumes).await;
+    let mut role = ProxySelection::at_startup(stored, node.programs_attached, &observation);
+    let reason = role.apply_observation(&observation, Instant::now());
+    let (status, receiver) = watch::channel(describe(role.active_proxy, reason));
+    let (other_proxy_active, source) = watch::channel(role.active_proxy != Proxy::Naru);
     cluster.beside_kube_proxy = Some(source);
     tokio::spawn(async move {
         let mut published = None;
         loop {
-            if published.replace(role.holder) != Some(role.holder) {
-                let now = status.borrow().clone();
-                let (holder, reason) = (now.served_by, now.reason);
-                tracing::info!("{holder} serves cluster IPs and node ports: {reason}");
-                beside.send_replace(role.holder != Proxy::Naru);
-                store_holder(file.clone(), role.holder).await;
+            if published.replace(role.active_proxy) != Some(role.active_proxy) {
+                let current = status.borrow().clone();
+                let (proxy_name, reason) = (current.served_by, current.reason);
+                tracing::info!("{proxy_name} serves cluster IPs and node ports: {reason}");
+                other_proxy_active.send_replace(role.active_proxy != Proxy::Naru);
+                persist_active_proxy(file.clone(), role.active_proxy).await;
             }
-            sleep(INTERVAL).await;
-            let seen = observer.observe(role.holder == Proxy::Naru).await;
-            let reason = role.observe(&seen, Instant::now());
-            status.send_replace(describe(role.holder, reason));
-            if matches!(seen, Observation::Scheduled(_) | Observation::Unknown) {
-                sleep(POD_INTERVAL - INTERVAL).await;
+            sleep(DETECTION_INTERVAL).await;
+            let observation = observer.observe(role.active_proxy == Proxy::Naru).await;
+            let reason = role.apply_observation(&observation, Instant::now());
+            status.send_replace(describe(role.active_proxy, reason));
+            if matches!(
+                observation,
+                Observation::PodScheduled(_) | Observation::Unknown
+            ) {
+                sleep(POD_LIST_INTERVAL - DETECTION_INTERVAL).await;
             }
         }
     });
     receiver
 }
 
-async fn store_holder(file: PathBuf, served_by: Proxy) {
+async fn persist_active_proxy(file: PathBuf, served_by: Proxy) {
     let path = file.clone();
-    let saved = spawn_blocking(move || state_file::save(&path, &Stored { served_by })).await;
+    let saved =
+        spawn_blocking(move || state_file::save(&path, &PersistedProxy { served_by })).await;
     if let Err(error) = saved.map_err(io::Error::other).flatten() {
         let file = file.display();
         tracing::warn!("{file}: {error}; make --state-dir writable");
     }
 }
 
-/// Removes the stored holder, which would be out of date by the next start with `auto`.
-fn forget_holder(file: &Path) {
+/// Deletes the persisted active proxy, which would be out of date by the next start with `auto`.
+fn delete_persisted_proxy(file: &Path) {
     if file.exists()
         && let Err(error) = fs::remove_file(file)
     {
@@ -171,17 +178,17 @@ fn forget_holder(file: &Path) {
     }
 }
 
-struct Observer {
-    detector: Arc<Mutex<Detector>>,
-    cluster: Cluster,
+struct ProxyObserver {
+    detector: Arc<Mutex<ProxyDetector>>,
+    cluster: KubeSource,
     node: String,
     pods: Option<Api<Pod>>,
-    warned: bool,
+    warned_about_rbac: bool,
 }
 
-impl Observer {
-    /// Looks at the node. Asks the API server only if that can change the decision, which it cannot
-    /// while `naru_serves`.
+impl ProxyObserver {
+    /// Checks the node for another service proxy. If none is running, looks for kube-proxy's Pod in
+    /// the API server, except while `naru_serves`, when the Pod cannot change the decision.
     async fn observe(&mut self, naru_serves: bool) -> Observation {
         let detector = Arc::clone(&self.detector);
         let detected = spawn_blocking(move || {
@@ -189,18 +196,19 @@ impl Observer {
             detector.detect(naru_serves)
         });
         match detected.await {
-            Ok(Some(sighting)) => Observation::Running(sighting),
+            Ok(Some(detected_proxy)) => Observation::Running(detected_proxy),
             Ok(None) if naru_serves => Observation::Absent,
             Ok(None) => {
-                let listed = timeout(API_TIMEOUT, self.find_pod()).await;
+                let listed = timeout(API_TIMEOUT, self.find_kube_proxy_pod()).await;
                 listed.unwrap_or(Observation::Unknown)
             }
             Err(_) => Observation::Unknown,
         }
     }
 
-    /// Looks for a kube-proxy Pod on this node. The cluster source reports an unreachable server.
-    async fn find_pod(&mut self) -> Observation {
+    /// Looks for a kube-proxy Pod on this node. Does not log an unreachable API server, because the
+    /// Kubernetes source does.
+    async fn find_kube_proxy_pod(&mut self) -> Observation {
         if self.pods.is_none() {
             let client = self.cluster.client().await.ok();
             self.pods = client.map(|client| Api::namespaced(client, "kube-system"));
@@ -213,21 +221,21 @@ impl Observer {
         let from_cache = ListParams::default().fields(&fields).match_any();
         match pods.list_metadata(&from_cache).await {
             Ok(list) => {
-                // kubeadm sets the first label, distributions with static Pods the second.
+                // kubeadm sets the label `k8s-app`; distributions with static Pods set `component`.
                 let found = list.items.iter().find(|pod| {
                     let value = |label| pod.labels().get(label).map(String::as_str);
                     [value("k8s-app"), value("component")].contains(&Some("kube-proxy"))
                 });
                 found.map_or(Observation::Absent, |pod| {
-                    Observation::Scheduled(pod.name_any())
+                    Observation::PodScheduled(pod.name_any())
                 })
             }
             Err(ref error @ kube::Error::Api(ref status)) if status.code == 403 => {
-                if !std::mem::replace(&mut self.warned, true) {
+                if !std::mem::replace(&mut self.warned_about_rbac, true) {
                     tracing::warn!(
                         "cannot look for kube-proxy's Pod: {}; a slow restart of kube-proxy looks \
                          like its removal; apply deploy/agent-rbac.yaml",
-                        causes(error)
+                        format_kube_error(error)
                     );
                 }
                 Observation::Absent
@@ -244,7 +252,7 @@ mod tests {
     #[test]
     fn golden_state_file_survives_a_round_trip() {
         let golden = include_str!("../../../tests/formats/service-proxy.json");
-        let parsed: Vec<Stored> = serde_json::from_str(golden).unwrap();
+        let parsed: Vec<PersistedProxy> = serde_json::from_str(golden).unwrap();
         let expected: serde_json::Value = serde_json::from_str(golden).unwrap();
         assert_eq!(serde_json::to_value(parsed).unwrap(), expected);
     }

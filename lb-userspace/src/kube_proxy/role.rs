@@ -1,10 +1,12 @@
-//! Decides who serves cluster IPs and node ports. Pure: the caller supplies observations and time.
+//! The state machine that decides which proxy serves cluster IPs and node ports. It does no I/O:
+//! the caller supplies the observations and the time.
 
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-/// Time for a proxy that does not report its first sync to write its rules.
+/// The time allowed for a starting proxy to program its rules, if it does not report its first
+/// sync.
 const WARM_UP: Duration = Duration::from_secs(5);
 
 /// A program that serves cluster IPs and node ports. The serialized names are stored on disk.
@@ -14,7 +16,7 @@ const WARM_UP: Duration = Duration::from_secs(5);
 pub(super) enum Proxy {
     Naru,
     KubeProxy,
-    /// kube-proxy inside the k3s process.
+    /// The kube-proxy that is embedded in the k3s process.
     K3s,
     KubeRouter,
     Cilium,
@@ -33,8 +35,9 @@ impl Proxy {
     }
 
     /// Returns how long the proxy may be absent before it counts as removed. Its rules keep working
-    /// in that time, but miss changes. kube-proxy's Pod covers a slow upgrade, so its time is short.
-    fn grace(self) -> Duration {
+    /// in that time, but miss changes. kube-proxy's grace period is short, because its Pod remains
+    /// visible during a slow upgrade.
+    fn grace_period(self) -> Duration {
         match self {
             Self::Naru | Self::KubeProxy => Duration::from_secs(30),
             Self::K3s | Self::KubeRouter | Self::Cilium | Self::Calico => Duration::from_secs(120),
@@ -42,86 +45,94 @@ impl Proxy {
     }
 }
 
-/// Another proxy that runs on the node.
+/// Another service proxy that was detected running on the node.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Sighting {
+pub(super) struct DetectedProxy {
     pub(super) proxy: Proxy,
-    /// Whether it has written its rules, if it reports that.
+    /// Whether the proxy has programmed its rules. `None` if it does not report that.
     pub(super) synced: Option<bool>,
 }
 
-/// The result of one look at the node and, if no proxy runs, at the API server.
+/// The result of one check for another service proxy, on the node and, if none is running, in the
+/// API server.
 #[derive(Clone, Debug)]
 pub(super) enum Observation {
-    Running(Sighting),
-    /// A kube-proxy Pod of this name is bound to the node, but kube-proxy does not run.
-    Scheduled(String),
-    /// No proxy runs, and the API server does not answer.
+    Running(DetectedProxy),
+    /// A kube-proxy Pod with this name is bound to the node, but its process is not running.
+    PodScheduled(String),
+    /// No proxy is running, and the API server cannot be reached to look for kube-proxy's Pod.
     Unknown,
     Absent,
 }
 
 #[derive(Debug)]
-pub(super) struct Role {
-    pub(super) holder: Proxy,
-    /// Start of the observations that argue for a change of the holder.
-    contested_since: Option<Instant>,
+pub(super) struct ProxySelection {
+    pub(super) active_proxy: Proxy,
+    /// The time since which all observations have called for a change of the active proxy.
+    change_pending_since: Option<Instant>,
 }
 
-impl Role {
-    /// Chooses the holder at the agent's start. `stored` is the last agent's choice, and `attached`
-    /// says whether its programs are still in the kernel.
-    pub(super) fn initial(stored: Option<Proxy>, attached: bool, seen: &Observation) -> Self {
-        let holder = match (stored, seen) {
-            // Clients depend on the programs until the other proxy is ready.
+impl ProxySelection {
+    /// Chooses the active proxy when the agent starts. `stored` is the previous agent's choice, and
+    /// `attached` is whether that agent's BPF programs are still in the kernel.
+    pub(super) fn at_startup(
+        stored: Option<Proxy>,
+        attached: bool,
+        observation: &Observation,
+    ) -> Self {
+        let active_proxy = match (stored, observation) {
+            // Clients depend on Naru's attached programs until the other proxy is ready.
             (Some(Proxy::Naru), _) if attached => Proxy::Naru,
-            (_, Observation::Running(sighting)) => sighting.proxy,
-            (None | Some(Proxy::Naru), Observation::Scheduled(_)) => Proxy::KubeProxy,
+            (_, Observation::Running(detected)) => detected.proxy,
+            (None | Some(Proxy::Naru), Observation::PodScheduled(_)) => Proxy::KubeProxy,
             (stored, _) => stored.unwrap_or(Proxy::Naru),
         };
         Self {
-            holder,
-            contested_since: None,
+            active_proxy,
+            change_pending_since: None,
         }
     }
 
-    /// Applies an observation. Returns the reason for the resulting state, for `naru status`.
-    pub(super) fn observe(&mut self, seen: &Observation, now: Instant) -> String {
-        let contested_since = self.contested_since.take().unwrap_or(now);
-        let contested_for = now.duration_since(contested_since);
-        match (self.holder, seen) {
-            (Proxy::Naru, Observation::Running(Sighting { proxy, synced }))
-                if !synced.unwrap_or(contested_for >= WARM_UP) =>
+    /// Updates the active proxy from an observation. Returns the reason for the resulting state,
+    /// for `naru status`.
+    pub(super) fn apply_observation(&mut self, observation: &Observation, now: Instant) -> String {
+        let pending_since = self.change_pending_since.take().unwrap_or(now);
+        let pending_for = now.duration_since(pending_since);
+        match (self.active_proxy, observation) {
+            (Proxy::Naru, Observation::Running(DetectedProxy { proxy, synced }))
+                if !synced.unwrap_or(pending_for >= WARM_UP) =>
             {
-                self.contested_since = Some(contested_since);
+                self.change_pending_since = Some(pending_since);
                 format!(
                     "{} is starting, and gets them once it is ready",
                     proxy.name()
                 )
             }
-            (holder, Observation::Running(Sighting { proxy, .. })) => {
-                // The k3s process is recognized a moment after its ports.
-                if (holder, *proxy) != (Proxy::K3s, Proxy::KubeProxy) {
-                    self.holder = *proxy;
+            (active_proxy, Observation::Running(DetectedProxy { proxy, .. })) => {
+                // Do not mistake k3s for a plain kube-proxy: its process is detected slightly later
+                // than its ports.
+                if (active_proxy, *proxy) != (Proxy::K3s, Proxy::KubeProxy) {
+                    self.active_proxy = *proxy;
                 }
                 "it runs on this node".to_owned()
             }
             (Proxy::Naru, _) => "no other service proxy runs on this node".to_owned(),
-            (_, Observation::Scheduled(pod)) => {
+            (_, Observation::PodScheduled(pod)) => {
                 format!("it does not run, but the Pod kube-system/{pod} is on this node")
             }
-            // Naru's view of the Services would be as stale as the proxy's rules.
+            // Taking over would not help: Naru's view of the Services would be as stale as the
+            // proxy's rules.
             (_, Observation::Unknown) => {
                 "it does not run, but the API server does not answer either".to_owned()
             }
-            (holder, Observation::Absent) if contested_for < holder.grace() => {
-                self.contested_since = Some(contested_since);
-                let left = (holder.grace() - contested_for).as_secs();
+            (active_proxy, Observation::Absent) if pending_for < active_proxy.grace_period() => {
+                self.change_pending_since = Some(pending_since);
+                let left = (active_proxy.grace_period() - pending_for).as_secs();
                 format!("it does not run; Naru takes over in {left} s unless it returns")
             }
             (_, Observation::Absent) => {
-                self.holder = Proxy::Naru;
-                self.observe(seen, now)
+                self.active_proxy = Proxy::Naru;
+                self.apply_observation(observation, now)
             }
         }
     }
@@ -131,62 +142,71 @@ impl Role {
 mod tests {
     use super::{Observation::*, Proxy::*, *};
 
-    fn running(proxy: Proxy, synced: Option<bool>) -> Observation {
-        Running(Sighting { proxy, synced })
+    fn running_observation(proxy: Proxy, synced: Option<bool>) -> Observation {
+        Running(DetectedProxy { proxy, synced })
     }
 
-    /// Observes each phase once a second. Returns the holder after each phase.
-    fn play(holder: Proxy, phases: &[(Observation, u64)]) -> Vec<Proxy> {
-        let mut role = Role::initial(Some(holder), true, &Absent);
+    /// Applies each phase's observation once per simulated second, for the phase's duration.
+    /// Returns the active proxy after each phase.
+    fn simulate_phases(active_proxy: Proxy, phases: &[(Observation, u64)]) -> Vec<Proxy> {
+        let mut role = ProxySelection::at_startup(Some(active_proxy), true, &Absent);
         let mut now = Instant::now();
-        let phases = phases.iter().map(|(seen, seconds)| {
+        let phases = phases.iter().map(|(observation, seconds)| {
             for _ in 0..*seconds {
                 now += Duration::from_secs(1);
-                role.observe(seen, now);
+                role.apply_observation(observation, now);
             }
-            role.holder
+            role.active_proxy
         });
         phases.collect()
     }
 
     #[test]
-    fn restarts_do_not_add_up_to_a_removal() {
-        let back = (running(KubeProxy, None), 1);
+    fn grace_period_restarts_each_time_the_proxy_returns() {
+        let back = (running_observation(KubeProxy, None), 1);
         let phases = [(Absent, 29), back, (Absent, 29), (Absent, 2)];
         let expected = [KubeProxy, KubeProxy, KubeProxy, Naru];
-        assert_eq!(play(KubeProxy, &phases), expected);
-        assert_eq!(play(K3s, &[(Absent, 119), (Absent, 2)]), [K3s, Naru]);
+        assert_eq!(simulate_phases(KubeProxy, &phases), expected);
+        assert_eq!(
+            simulate_phases(K3s, &[(Absent, 119), (Absent, 2)]),
+            [K3s, Naru]
+        );
     }
 
     #[test]
-    fn a_pod_or_a_silent_api_server_postpones_the_take_over_but_never_reverts_it() {
-        for seen in [Scheduled("kube-proxy-x".to_owned()), Unknown] {
-            let phases = [(seen.clone(), 600), (Absent, 31), (seen, 600)];
-            assert_eq!(play(KubeProxy, &phases), [KubeProxy, Naru, Naru]);
+    fn scheduled_pod_or_unreachable_api_server_delays_takeover_but_never_reverts_it() {
+        for observation in [PodScheduled("kube-proxy-x".to_owned()), Unknown] {
+            let phases = [(observation.clone(), 600), (Absent, 31), (observation, 600)];
+            assert_eq!(simulate_phases(KubeProxy, &phases), [KubeProxy, Naru, Naru]);
         }
     }
 
     #[test]
-    fn a_returning_proxy_gets_the_services_once_it_has_rules() {
+    fn returning_proxy_takes_over_once_it_has_programmed_its_rules() {
         let phases = [
-            (running(KubeProxy, Some(false)), 600),
-            (running(KubeProxy, Some(true)), 1),
+            (running_observation(KubeProxy, Some(false)), 600),
+            (running_observation(KubeProxy, Some(true)), 1),
         ];
-        assert_eq!(play(Naru, &phases), [Naru, KubeProxy]);
-        let silent = |seconds| (running(Cilium, None), seconds);
+        assert_eq!(simulate_phases(Naru, &phases), [Naru, KubeProxy]);
+        let silent = |seconds| (running_observation(Cilium, None), seconds);
         let phases = [silent(4), (Absent, 1), silent(4), silent(2)];
-        assert_eq!(play(Naru, &phases), [Naru, Naru, Naru, Cilium]);
+        assert_eq!(simulate_phases(Naru, &phases), [Naru, Naru, Naru, Cilium]);
     }
 
     #[test]
-    fn a_booting_node_waits_only_for_a_proxy_that_is_expected() {
-        let boot = |stored, seen| Role::initial(stored, false, &seen).holder;
-        let scheduled = || Scheduled("kube-proxy-x".to_owned());
+    fn booting_node_defers_to_another_proxy_only_if_it_is_stored_or_scheduled() {
+        let boot = |stored, observation| {
+            ProxySelection::at_startup(stored, false, &observation).active_proxy
+        };
+        let scheduled = || PodScheduled("kube-proxy-x".to_owned());
         assert_eq!(boot(None, Absent), Naru);
         assert_eq!(boot(Some(Naru), Unknown), Naru);
         assert_eq!(boot(Some(Cilium), Absent), Cilium);
         assert_eq!(boot(None, scheduled()), KubeProxy);
         assert_eq!(boot(Some(Naru), scheduled()), KubeProxy);
-        assert_eq!(Role::initial(Some(Naru), true, &scheduled()).holder, Naru);
+        assert_eq!(
+            ProxySelection::at_startup(Some(Naru), true, &scheduled()).active_proxy,
+            Naru
+        );
     }
 }

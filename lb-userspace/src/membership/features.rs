@@ -1,14 +1,15 @@
-//! Forwarding behaviours that need support from the receiving node.
+//! Forwarding features that need support from the receiving node.
 //!
-//! Every node announces the features it supports, one gossip key each. A node uses a feature
-//! towards a peer only after that peer has announced it, so releases can be mixed in one group.
-//! To add one, add a variant to [`Feature`], and check it in `agent/peer/reachability.rs`.
+//! Every node announces the features it supports, with one gossip key each. A node uses a feature
+//! towards a peer only after that peer has announced it, so different releases can run in one
+//! group. To add a feature, add a variant to [`Feature`], and check for it where the agent selects
+//! the forwarding mode for a peer.
 
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-/// A behaviour that one node uses towards another.
+/// A forwarding feature that a node may use only towards peers that support it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Feature {
     /// The node decapsulates packets that peers send in GUE.

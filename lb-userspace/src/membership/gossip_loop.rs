@@ -1,4 +1,4 @@
-//! The thread of gossip: keeps the view, and the lease.
+//! The gossip thread, which maintains the membership view and renews the announce lease.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,88 +21,93 @@ use tokio::{
 };
 
 use super::{
-    Counters, DETECTION, LEASE, Member, MembershipError, Options, Pulse, View, Words,
-    transport::{Answers, Sealed},
+    ANNOUNCE_LEASE, AgentSignals, FAILURE_TIMEOUT, GossipCounters, Member, MemberState,
+    MembershipError, MembershipView, Options,
+    transport::{AuthenticatedTransport, ReplyTimes},
 };
 
-/// Between rounds of gossip.
-const ROUND: Duration = Duration::from_millis(50);
-/// Between looks at what gossip has brought.
-const TICK: Duration = Duration::from_millis(25);
-/// How long to listen before the view counts: after the start, and after this process or
-/// the machine stood still.
-const SETTLING: Duration = Duration::from_millis(1000);
-/// The same after this node was cut off from the others: long enough to hear all that those say
-/// whom it hears again.
-const REUNION: Duration = Duration::from_millis(500);
-/// Between calls on those that are not there.
-const CALL: Duration = Duration::from_millis(250);
-/// How long a member that is there may take to answer before it counts all the same: the way to
-/// it is barred, and not so for others.
-const MUTE: Duration = Duration::from_secs(2);
-/// How long the agent may take to bring claims in line with a new view.
-const ANSWER: Duration = Duration::from_millis(250);
-/// How long a turn of the agent's loop may take, with no new view to answer.
-const TURN: Duration = Duration::from_secs(10);
-/// For so long chitchat passes on that a member is gone. Every start of an agent is a member
-/// of its own to it: one that cannot stay up must not fill all datagrams with its past.
-const MEMORY: Duration = Duration::from_secs(10 * 60);
-/// Keys that were taken back are remembered for so long.
-const TOMBSTONES: Duration = Duration::from_secs(60 * 60);
-/// Starts of this node, in its state directory.
-const GENERATION: &str = "generation";
+/// Interval between gossip rounds.
+const GOSSIP_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval at which the gossip thread checks chitchat's state for changes.
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
+/// Time to listen to gossip before the view counts as converged, after startup or after the process
+/// or machine was suspended.
+const STARTUP_LISTEN_PERIOD: Duration = Duration::from_millis(1000);
+/// Time to listen to gossip after a network partition heals. It is long enough to receive the full
+/// state of the members that are reachable again.
+const REJOIN_LISTEN_PERIOD: Duration = Duration::from_millis(500);
+/// Interval between attempts to contact seed addresses that are not live members.
+const SEED_RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// Time to wait for a direct reply from a live member before adding it to the view anyway. The
+/// member may be reachable only through other nodes.
+const DIRECT_REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time that the agent has to reconcile its VIP claims with a new view before lease renewal stops.
+const VIEW_ACK_TIMEOUT: Duration = Duration::from_millis(250);
+/// Maximum time between heartbeats of the agent's main loop before lease renewal stops.
+const AGENT_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for which chitchat keeps gossiping about a dead member. chitchat treats each agent restart
+/// as a new member, so a long period would let a crash-looping agent fill the datagrams.
+const DEAD_MEMBER_GRACE_PERIOD: Duration = Duration::from_secs(10 * 60);
+/// Time for which chitchat keeps the tombstones of deleted keys.
+const TOMBSTONE_GRACE_PERIOD: Duration = Duration::from_secs(60 * 60);
+/// Name of the file in the state directory that stores this node's generation number.
+const GENERATION_FILE: &str = "generation";
 
-/// The thread's ends of all channels.
-pub(super) struct Keeper {
-    pub(super) view: watch::Sender<View>,
-    pub(super) words: watch::Receiver<Words>,
+/// The gossip thread's ends of the channels to the agent, and the callback that renews the announce
+/// lease.
+pub(super) struct GossipChannels {
+    pub(super) view: watch::Sender<MembershipView>,
+    pub(super) local_state: watch::Receiver<MemberState>,
     pub(super) seeds: watch::Receiver<BTreeSet<SocketAddr>>,
-    pub(super) pulse: watch::Receiver<Pulse>,
-    pub(super) renew: Box<dyn FnMut() + Send>,
+    pub(super) signals: watch::Receiver<AgentSignals>,
+    pub(super) renew_lease: Box<dyn FnMut() + Send>,
 }
 
-/// What the keeper remembers from turn to turn.
-struct Watch {
-    me: ChitchatId,
-    /// What the last view was made of: live members with the versions of their words.
-    known: BTreeMap<ChitchatId, u64>,
-    /// Those that have gone without a word, by name.
+/// The state that the gossip loop keeps between iterations to build membership views and to decide
+/// on lease renewal.
+struct ViewTracker {
+    local_id: ChitchatId,
+    /// The members of the last view, each with the version of its gossiped state.
+    member_versions: BTreeMap<ChitchatId, u64>,
+    /// The names of members that stopped responding without announcing a shutdown.
     lost: BTreeSet<String>,
-    /// The last view's number, and when it was given out.
-    view: (u64, Instant),
-    /// Whether this node listens before the view counts; since when, and for how long, as of
-    /// the last time.
-    listens: bool,
-    began: Instant,
-    settling: Duration,
-    /// When the last turn was, by a clock that goes on while the machine sleeps.
-    boottime: Duration,
-    /// The last turn of the agent's loop that is known, and since when.
-    turn: (u64, Instant),
+    /// The sequence number of the last view, and the time it was published.
+    last_view: (u64, Instant),
+    /// Whether this node is in a listening period, during which it publishes no view. The next two
+    /// fields give the start and length of the latest period.
+    listening: bool,
+    listen_start: Instant,
+    listen_period: Duration,
+    /// The time of the last loop iteration on `CLOCK_BOOTTIME`, which keeps running during suspend.
+    last_tick_boottime: Duration,
+    /// The latest heartbeat counter of the agent's main loop, and the time it was first seen.
+    last_heartbeat: (u64, Instant),
     hold_down: Duration,
-    held_until: Option<Instant>,
-    /// Whether nobody else was there at the last look.
+    hold_down_until: Option<Instant>,
+    /// Whether this node was the only live member at the last poll.
     alone: bool,
-    /// The first view with others after one without, and when it was given out.
-    met: (u64, Instant),
-    /// Another node's address that has this one's name; told once.
-    namesake: Option<SocketAddr>,
-    /// When the lease was renewed last.
-    renewed: Option<Instant>,
-    /// Those that were heard of and not alive, and since when.
-    unheard: BTreeMap<String, Instant>,
-    /// Those that are alive and not known yet, and since when.
-    awaited: BTreeMap<ChitchatId, Instant>,
-    answers: Answers,
-    /// How often the agent has asked to listen, as of now and as of the last view.
-    listen: [u64; 2],
+    /// The sequence number and publication time of the first view that contained peers after this
+    /// node was alone.
+    rejoin_view: (u64, Instant),
+    /// The address of another node that uses this node's name. Stored so that the error is logged
+    /// only once.
+    name_conflict: Option<SocketAddr>,
+    /// The time of the last renewal of the announce lease.
+    lease_renewed_at: Option<Instant>,
+    /// The members that chitchat lists as dead, each with the time it was first listed.
+    dead_since: BTreeMap<String, Instant>,
+    /// The live members that are not in the view yet, each with the time it was first seen alive.
+    pending_members: BTreeMap<ChitchatId, Instant>,
+    reply_times: ReplyTimes,
+    /// Number of listen requests from the agent: the current count, and the count at the last view.
+    listen_requests: [u64; 2],
 }
 
-/// Starts the thread; returns when the socket is open.
-pub(super) fn spawn(
-    keeper: Keeper,
+/// Spawns the gossip thread, and returns once its socket is open.
+pub(super) fn spawn_gossip_thread(
+    channels: GossipChannels,
     options: Options,
-    counters: Arc<Counters>,
+    counters: Arc<GossipCounters>,
 ) -> Result<JoinHandle<()>, MembershipError> {
     let generation = next_generation(&options.state_dir)?;
     let runtime = runtime::Builder::new_current_thread()
@@ -113,144 +118,153 @@ pub(super) fn spawn(
     let config = ChitchatConfig {
         chitchat_id: id.clone(),
         cluster_id: "naru".to_owned(),
-        gossip_interval: ROUND,
+        gossip_interval: GOSSIP_INTERVAL,
         listen_addr: address,
         seed_nodes: Vec::new(),
-        failure_detector_config: detector(),
-        marked_for_deletion_grace_period: TOMBSTONES,
+        failure_detector_config: failure_detector_config(),
+        marked_for_deletion_grace_period: TOMBSTONE_GRACE_PERIOD,
         catchup_callback: None,
         extra_liveness_predicate: None,
     };
-    let transport = Sealed::new(options.key, counters);
-    let (opened, outcome) = mpsc::channel();
+    let transport = AuthenticatedTransport::new(options.key, counters);
+    let (startup_sender, startup_result) = mpsc::channel();
     let thread = thread::Builder::new().name("gossip".to_owned());
-    // All of it on that thread: the caller's may belong to a runtime, which cannot wait for another.
+    // Start chitchat on the new thread too. The caller may run inside a runtime, where `block_on`
+    // is not allowed.
     let thread = thread.spawn(move || {
-        crate::thread_priority::raise();
-        let chat = match runtime.block_on(spawn_chitchat(config, Vec::new(), &transport)) {
-            Ok(chat) => chat,
-            Err(error) => return drop(opened.send(Err(format!("{error:#}")))),
+        crate::thread_priority::raise_thread_priority();
+        let chitchat = match runtime.block_on(spawn_chitchat(config, Vec::new(), &transport)) {
+            Ok(chitchat) => chitchat,
+            Err(error) => return drop(startup_sender.send(Err(format!("{error:#}")))),
         };
-        let watch = Watch::new(id, options.hold_down, transport.answers());
-        if opened.send(Ok(())).is_ok() {
-            runtime.block_on(run(keeper, watch, chat));
+        let tracker = ViewTracker::new(id, options.hold_down, transport.reply_times());
+        if startup_sender.send(Ok(())).is_ok() {
+            runtime.block_on(run_gossip_loop(channels, tracker, chitchat));
         }
     })?;
-    let ended = || Err("its thread has ended".to_owned());
-    match outcome.recv().unwrap_or_else(|_| ended()) {
+    let thread_ended = || Err("its thread has ended".to_owned());
+    match startup_result.recv().unwrap_or_else(|_| thread_ended()) {
         Ok(()) => Ok(thread),
         Err(reason) => Err(MembershipError::Socket { address, reason }),
     }
 }
 
-/// A nearly fixed limit. The detector's is `threshold × mean interval`, of which this makes
-/// `12 × (5 × 50 ms + the last interval) / 6`: 600 ms where heartbeats come one upon the
-/// other, at most 800 ms. An estimate out of many intervals would depend on how many members
-/// pass heartbeats on, and on how busy the node was minutes ago.
-fn detector() -> FailureDetectorConfig {
+/// Returns a failure detector configuration with a nearly constant timeout.
+///
+/// The detector's timeout is `threshold × mean interval`. These settings make it
+/// `12 × (5 × 50 ms + the last interval) / 6`: 600 ms if heartbeats arrive back to back, and at
+/// most 800 ms. A mean over many intervals would depend on how many members relay heartbeats, and
+/// on how busy the node was minutes ago.
+fn failure_detector_config() -> FailureDetectorConfig {
     FailureDetectorConfig {
-        phi_threshold: DETECTION.as_secs_f64() / ROUND.as_secs_f64() * 1.2,
+        phi_threshold: FAILURE_TIMEOUT.as_secs_f64() / GOSSIP_INTERVAL.as_secs_f64() * 1.2,
         sampling_window_size: 1,
-        max_interval: 2 * ROUND,
-        initial_interval: ROUND,
-        dead_node_grace_period: MEMORY,
+        max_interval: 2 * GOSSIP_INTERVAL,
+        initial_interval: GOSSIP_INTERVAL,
+        dead_node_grace_period: DEAD_MEMBER_GRACE_PERIOD,
     }
 }
 
-/// Counts this start. By the clock it would go wrong where that is set back.
+/// Computes and saves the generation number for this start. The number is stored on disk because
+/// the clock alone can go backwards.
 fn next_generation(state_dir: &Path) -> Result<u64, MembershipError> {
-    let path = state_dir.join(GENERATION);
-    let failed = |source| MembershipError::Generation {
+    let path = state_dir.join(GENERATION_FILE);
+    let generation_error = |source| MembershipError::Generation {
         path: path.clone(),
         source,
     };
     let last = match fs::read_to_string(&path) {
         Ok(text) => text.trim().parse().unwrap_or(0),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => 0,
-        Err(error) => return Err(failed(error)),
+        Err(error) => return Err(generation_error(error)),
     };
-    // A state directory that was lost must not bring an old number back.
-    let clock = clock_gettime(ClockId::CLOCK_REALTIME).map_or(0, |it| it.tv_sec() as u64);
+    // Use the clock as a lower bound, so that losing the state directory does not reuse an old
+    // number.
+    let clock = clock_gettime(ClockId::CLOCK_REALTIME).map_or(0, |time| time.tv_sec() as u64);
     let next = clock.max(last + 1);
-    fs::create_dir_all(state_dir).map_err(failed)?;
-    fs::write(&path, format!("{next}\n")).map_err(failed)?;
+    fs::create_dir_all(state_dir).map_err(generation_error)?;
+    fs::write(&path, format!("{next}\n")).map_err(generation_error)?;
     Ok(next)
 }
 
-async fn run(mut keeper: Keeper, mut watch: Watch, chat: ChitchatHandle) {
-    let mut tick = interval(TICK);
+async fn run_gossip_loop(
+    mut channels: GossipChannels,
+    mut tracker: ViewTracker,
+    chitchat: ChitchatHandle,
+) {
+    let mut tick = interval(POLL_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut call_at = Instant::now();
-    let mut ended = std::pin::pin!(chat.termination_watcher());
+    let mut contact_seeds_at = Instant::now();
+    let mut ended = std::pin::pin!(chitchat.termination_watcher());
     loop {
         tokio::select! {
             _ = tick.tick() => {}
-            Ok(()) = keeper.words.changed() => {}
-            Ok(()) = keeper.seeds.changed() => call_at = Instant::now(),
+            Ok(()) = channels.local_state.changed() => {}
+            Ok(()) = channels.seeds.changed() => contact_seeds_at = Instant::now(),
             result = &mut ended => {
                 tracing::error!("gossip has ended ({result:?}): this node announces no address any \
                                  more");
                 return;
             }
         }
-        let pulse = *keeper.pulse.borrow();
-        if pulse.stop {
+        let signals = *channels.signals.borrow();
+        if signals.stop {
             break;
         }
-        watch.notice_gap();
-        watch.heed(pulse);
-        let mut words = keeper.words.borrow_and_update().clone();
-        words.standing.held_down = watch.is_held();
-        // Nobody hands anything over to a node that does not answer yet, or waits for one
-        // whose lease has run out.
-        if !watch.is_settled() || watch.is_silent() {
-            words.standing.starting = true;
-            words.standing.claims.clear();
+        tracker.detect_suspend();
+        tracker.apply_listen_request(signals);
+        let mut state = channels.local_state.borrow_and_update().clone();
+        state.election.held_down = tracker.is_held_down();
+        // Appear as starting and without claims while listening or after the lease has expired, so
+        // that peers neither hand VIPs to this node nor wait for it.
+        if !tracker.is_converged() || tracker.is_lease_expired() {
+            state.election.starting = true;
+            state.election.claimed_vips.clear();
         }
-        // Whom this node meets next has gone on without it: it will listen, and is not to be
-        // handed anything before.
-        words.standing.starting |= watch.alone || watch.has_just_met(pulse);
-        let write = |chat: &mut Chitchat| words.write(chat.self_node_state());
-        let said = chat.with_chitchat(write).await;
-        let look = |chat: &mut Chitchat| watch.look(chat, &words);
-        if let Some(view) = chat.with_chitchat(look).await {
-            keeper.view.send_replace(view);
+        // An isolated node will start a listening period once it finds peers, because they went on
+        // without it. They must not hand it VIPs before then.
+        state.election.starting |= tracker.alone || tracker.has_just_rejoined(signals);
+        let write = |chitchat: &mut Chitchat| state.write_to(chitchat.self_node_state());
+        let state_changed = chitchat.with_chitchat(write).await;
+        let poll_view = |chitchat: &mut Chitchat| tracker.poll_view(chitchat, &state);
+        if let Some(view) = chitchat.with_chitchat(poll_view).await {
+            channels.view.send_replace(view);
         }
-        if said {
-            call(&chat, watch.others());
+        if state_changed {
+            gossip_with(&chitchat, tracker.peer_addresses());
         }
-        call(&chat, watch.unanswered());
-        if call_at <= Instant::now() {
-            call_at = Instant::now() + CALL;
-            let missing = keeper.seeds.borrow().clone();
-            let there: BTreeSet<_> = watch.others().collect();
-            let missing = missing.difference(&there).copied();
-            call(
-                &chat,
-                missing.filter(|it| *it != watch.me.gossip_advertise_addr),
+        gossip_with(&chitchat, tracker.addresses_awaiting_reply());
+        if contact_seeds_at <= Instant::now() {
+            contact_seeds_at = Instant::now() + SEED_RETRY_INTERVAL;
+            let missing = channels.seeds.borrow().clone();
+            let peers: BTreeSet<_> = tracker.peer_addresses().collect();
+            let missing = missing.difference(&peers).copied();
+            gossip_with(
+                &chitchat,
+                missing.filter(|address| *address != tracker.local_id.gossip_advertise_addr),
             );
         }
-        if watch.may_renew(pulse) {
-            (keeper.renew)();
-            watch.renewed = Some(Instant::now());
+        if tracker.may_renew_lease(signals) {
+            (channels.renew_lease)();
+            tracker.lease_renewed_at = Some(Instant::now());
         }
     }
-    let words = keeper.words.borrow().clone();
-    let write = |chat: &mut Chitchat| words.write(chat.self_node_state());
-    if chat.with_chitchat(write).await {
-        call(&chat, watch.others());
+    let state = channels.local_state.borrow().clone();
+    let write = |chitchat: &mut Chitchat| state.write_to(chitchat.self_node_state());
+    if chitchat.with_chitchat(write).await {
+        gossip_with(&chitchat, tracker.peer_addresses());
     }
-    // What was said last goes out with the next round.
-    sleep(2 * ROUND).await;
-    if let Err(error) = chat.shutdown().await {
+    // Wait so that the next gossip round carries the final state.
+    sleep(2 * GOSSIP_INTERVAL).await;
+    if let Err(error) = chitchat.shutdown().await {
         tracing::warn!("ending gossip: {error:#}");
     }
 }
 
-/// Exchanges news with these now.
-fn call(chat: &ChitchatHandle, addresses: impl Iterator<Item = SocketAddr>) {
+/// Starts a gossip exchange with each of the addresses immediately.
+fn gossip_with(chitchat: &ChitchatHandle, addresses: impl Iterator<Item = SocketAddr>) {
     for address in addresses {
-        if let Err(error) = chat.gossip(address) {
+        if let Err(error) = chitchat.gossip(address) {
             tracing::warn!("gossip with {address}: {error:#}");
         }
     }
@@ -260,144 +274,166 @@ fn boottime() -> Duration {
     clock_gettime(ClockId::CLOCK_BOOTTIME).map_or(Duration::ZERO, Duration::from)
 }
 
-// === impl Watch ===
+// === impl ViewTracker ===
 
-impl Watch {
-    fn new(me: ChitchatId, hold_down: Duration, answers: Answers) -> Self {
+impl ViewTracker {
+    fn new(local_id: ChitchatId, hold_down: Duration, reply_times: ReplyTimes) -> Self {
         let now = Instant::now();
         Self {
-            me,
-            known: BTreeMap::new(),
+            local_id,
+            member_versions: BTreeMap::new(),
             lost: BTreeSet::new(),
-            view: (0, now),
-            listens: true,
-            began: now,
-            settling: SETTLING,
-            boottime: boottime(),
-            turn: (0, now),
+            last_view: (0, now),
+            listening: true,
+            listen_start: now,
+            listen_period: STARTUP_LISTEN_PERIOD,
+            last_tick_boottime: boottime(),
+            last_heartbeat: (0, now),
             hold_down,
-            held_until: None,
+            hold_down_until: None,
             alone: true,
-            met: (0, now),
-            namesake: None,
-            renewed: None,
-            unheard: BTreeMap::new(),
-            awaited: BTreeMap::new(),
-            answers,
-            listen: [0; 2],
+            rejoin_view: (0, now),
+            name_conflict: None,
+            lease_renewed_at: None,
+            dead_since: BTreeMap::new(),
+            pending_members: BTreeMap::new(),
+            reply_times,
+            listen_requests: [0; 2],
         }
     }
 
-    /// Whoever stood still for longer than a lease does not know what has become of the
-    /// others, nor they of it: it listens first.
-    fn notice_gap(&mut self) {
+    /// Starts a listening period if the process was suspended for longer than the announce lease,
+    /// because its view of the peers is then stale.
+    fn detect_suspend(&mut self) {
         let now = boottime();
-        let gap = now.saturating_sub(self.boottime);
-        self.boottime = now;
-        if gap > LEASE {
+        let gap = now.saturating_sub(self.last_tick_boottime);
+        self.last_tick_boottime = now;
+        if gap > ANNOUNCE_LEASE {
             let gap = gap.as_millis();
             tracing::warn!(
                 "this process was suspended for {gap} ms; listening before answering \
                             for addresses"
             );
-            self.listen_for(SETTLING);
+            self.start_listening(STARTUP_LISTEN_PERIOD);
         }
     }
 
-    /// Does as the agent says.
-    fn heed(&mut self, pulse: Pulse) {
-        if pulse.listen != self.listen[0] {
-            self.listen[0] = pulse.listen;
-            self.listen_for(REUNION);
+    /// Starts a listening period if the agent has requested one.
+    fn apply_listen_request(&mut self, signals: AgentSignals) {
+        if signals.listen_requests != self.listen_requests[0] {
+            self.listen_requests[0] = signals.listen_requests;
+            self.start_listening(REJOIN_LISTEN_PERIOD);
         }
     }
 
-    fn listen_for(&mut self, time: Duration) {
-        self.listens = true;
-        self.began = Instant::now();
-        self.settling = time;
+    fn start_listening(&mut self, period: Duration) {
+        self.listening = true;
+        self.listen_start = Instant::now();
+        self.listen_period = period;
         self.alone = true;
     }
 
-    fn is_settled(&self) -> bool {
-        !self.listens
+    fn is_converged(&self) -> bool {
+        !self.listening
     }
 
-    /// Whether it is time to go by what was heard. Who does not know yet what somebody has would
-    /// take it: the answers of those that are there are waited for.
-    fn has_listened(&self) -> bool {
-        let listened = self.began.elapsed();
-        let waits = listened < MUTE && self.unanswered().next().is_some();
-        listened >= self.settling && !waits
+    /// Checks whether the listening period may end. The period is extended while live members have
+    /// not replied, because this node could otherwise take VIPs that they own.
+    fn is_listening_complete(&self) -> bool {
+        let elapsed = self.listen_start.elapsed();
+        let awaits_replies =
+            elapsed < DIRECT_REPLY_TIMEOUT && self.addresses_awaiting_reply().next().is_some();
+        elapsed >= self.listen_period && !awaits_replies
     }
 
-    /// Whether the lease that was renewed once has run out.
-    fn is_silent(&self) -> bool {
-        self.renewed.is_some_and(|it| it.elapsed() > LEASE)
+    /// Checks whether the announce lease has expired. Returns false before the first renewal.
+    fn is_lease_expired(&self) -> bool {
+        self.lease_renewed_at
+            .is_some_and(|renewed_at| renewed_at.elapsed() > ANNOUNCE_LEASE)
     }
 
-    /// Whether the agent may be about to listen, since it has not answered the view yet in which
-    /// this node was not alone any more.
-    fn has_just_met(&self, pulse: Pulse) -> bool {
-        let (view, since) = self.met;
-        pulse.seen < view && since.elapsed() < ANSWER
+    /// Checks whether this node has just found peers after being alone, and the agent has not
+    /// acknowledged that view yet. The agent may then still request a listening period.
+    fn has_just_rejoined(&self, signals: AgentSignals) -> bool {
+        let (view, since) = self.rejoin_view;
+        signals.acked_view < view && since.elapsed() < VIEW_ACK_TIMEOUT
     }
 
-    /// Whether this node came back to others a short while ago.
-    fn is_held(&self) -> bool {
-        self.held_until.is_some_and(|until| Instant::now() < until)
+    /// Checks whether this node is in the hold-down period that follows rejoining its peers.
+    fn is_held_down(&self) -> bool {
+        self.hold_down_until
+            .is_some_and(|until| Instant::now() < until)
     }
 
-    /// Where the other members are.
-    fn others(&self) -> impl Iterator<Item = SocketAddr> {
-        let others = self.known.keys().filter(|it| **it != self.me);
-        others.map(|it| it.gossip_advertise_addr)
+    /// Returns the gossip addresses of the other members of the view.
+    fn peer_addresses(&self) -> impl Iterator<Item = SocketAddr> {
+        let peers = self
+            .member_versions
+            .keys()
+            .filter(|id| **id != self.local_id);
+        peers.map(|id| id.gossip_advertise_addr)
     }
 
-    /// Where members are that may still answer.
-    fn unanswered(&self) -> impl Iterator<Item = SocketAddr> {
-        let awaited = self.awaited.iter();
-        let unanswered = awaited.filter(|(id, since)| !self.counts(id, **since));
-        unanswered.map(|(id, _)| id.gossip_advertise_addr)
+    /// Returns the gossip addresses of the pending members whose direct reply is still awaited.
+    fn addresses_awaiting_reply(&self) -> impl Iterator<Item = SocketAddr> {
+        let pending = self.pending_members.iter();
+        let unconfirmed = pending.filter(|(id, since)| !self.is_confirmed(id, **since));
+        unconfirmed.map(|(id, _)| id.gossip_advertise_addr)
     }
 
-    /// Whether a member counts that has been awaited for some time.
-    fn counts(&self, id: &ChitchatId, since: Instant) -> bool {
-        let last = self.answers.last(id.gossip_advertise_addr);
-        last.is_some_and(|last| last >= since) || since.elapsed() >= MUTE
+    /// Checks whether a pending member may enter the view: it has replied directly since `since`,
+    /// or the wait has timed out.
+    fn is_confirmed(&self, id: &ChitchatId, since: Instant) -> bool {
+        let last_reply = self.reply_times.last_reply_from(id.gossip_advertise_addr);
+        last_reply.is_some_and(|replied_at| replied_at >= since)
+            || since.elapsed() >= DIRECT_REPLY_TIMEOUT
     }
 
-    /// Those that are alive and have answered since: of one that was cut off others hear that it
-    /// is there before they hear what it says now, and would go by what it said before.
-    fn live(&mut self, chat: &Chitchat) -> Vec<ChitchatId> {
-        let others = chat.live_nodes().filter(|it| **it != self.me);
-        let live: BTreeSet<&ChitchatId> = others.collect();
+    /// Updates the pending members, and returns the live peers that are in the view or confirmed.
+    ///
+    /// A direct reply is required because, after a partition, a member's heartbeat arrives before
+    /// its current state. This node would otherwise act on the member's stale state.
+    fn confirmed_live_peers(&mut self, chitchat: &Chitchat) -> Vec<ChitchatId> {
+        let peers = chitchat.live_nodes().filter(|id| **id != self.local_id);
+        let live: BTreeSet<&ChitchatId> = peers.collect();
         let now = Instant::now();
-        self.awaited.retain(|id, _| live.contains(id));
-        for id in live.iter().filter(|it| !self.known.contains_key(**it)) {
-            self.awaited.entry((*id).clone()).or_insert(now);
+        self.pending_members.retain(|id, _| live.contains(id));
+        for id in live
+            .iter()
+            .filter(|id| !self.member_versions.contains_key(**id))
+        {
+            self.pending_members.entry((*id).clone()).or_insert(now);
         }
-        let addresses: BTreeSet<_> = live.iter().map(|it| it.gossip_advertise_addr).collect();
-        self.answers.retain(|from| addresses.contains(&from));
-        let counted = live.into_iter().filter(|id| match self.awaited.get(*id) {
-            Some(since) => self.counts(id, *since),
-            None => true,
-        });
-        counted.cloned().collect()
+        let addresses: BTreeSet<_> = live.iter().map(|id| id.gossip_advertise_addr).collect();
+        self.reply_times.retain(|from| addresses.contains(&from));
+        let confirmed = live
+            .into_iter()
+            .filter(|id| match self.pending_members.get(*id) {
+                Some(since) => self.is_confirmed(id, *since),
+                None => true,
+            });
+        confirmed.cloned().collect()
     }
 
-    /// The view, where it is another one than the last. Until this node is settled the
-    /// agent goes by the last one, and nothing is answered.
-    fn look(&mut self, chat: &mut Chitchat, words: &Words) -> Option<View> {
-        let me = self.me.clone();
-        let mut live: BTreeMap<&str, &ChitchatId> = BTreeMap::from([(&*me.node_id, &me)]);
-        let mut namesake = None;
-        let others = self.live(chat);
-        for id in &others {
-            if id.node_id == self.me.node_id {
-                // Its former self, for a moment, or somebody else for good.
-                namesake = Some(id.gossip_advertise_addr)
-                    .filter(|it| *it != self.me.gossip_advertise_addr);
+    /// Returns a new membership view if anything has changed since the last one. Returns `None`
+    /// during a listening period, in which the agent keeps the last view and the lease is not
+    /// renewed.
+    fn poll_view(
+        &mut self,
+        chitchat: &mut Chitchat,
+        local_state: &MemberState,
+    ) -> Option<MembershipView> {
+        let local_id = self.local_id.clone();
+        let mut live: BTreeMap<&str, &ChitchatId> =
+            BTreeMap::from([(&*local_id.node_id, &local_id)]);
+        let mut name_conflict = None;
+        let peers = self.confirmed_live_peers(chitchat);
+        for id in &peers {
+            if id.node_id == self.local_id.node_id {
+                // Either this node's previous generation, which soon expires, or another node with
+                // the same name.
+                name_conflict = Some(id.gossip_advertise_addr)
+                    .filter(|address| *address != self.local_id.gossip_advertise_addr);
                 continue;
             }
             let newest = live.entry(&id.node_id).or_insert(id);
@@ -405,96 +441,116 @@ impl Watch {
                 *newest = id;
             }
         }
-        if let Some(address) = namesake.filter(|_| namesake != self.namesake) {
-            let name = &self.me.node_id;
+        if let Some(address) = name_conflict.filter(|_| name_conflict != self.name_conflict) {
+            let name = &self.local_id.node_id;
             tracing::error!(
                 "{address} also uses the name {name}; start one of the two with \
                              --node-name"
             );
         }
-        self.namesake = namesake;
-        if self.listens && !self.has_listened() {
+        self.name_conflict = name_conflict;
+        if self.listening && !self.is_listening_complete() {
             return None;
         }
-        self.listens = false;
+        self.listening = false;
         let alone = live.len() == 1;
         if self.alone && !alone && !self.hold_down.is_zero() {
-            self.held_until = Some(Instant::now() + self.hold_down);
+            self.hold_down_until = Some(Instant::now() + self.hold_down);
         }
         let was_alone = std::mem::replace(&mut self.alone, alone);
-        let version = |id: &ChitchatId| chat.node_state(id).map_or(0, |it| it.max_version());
-        let known = live.values().map(|&id| (id.clone(), version(id)));
-        let known: BTreeMap<ChitchatId, u64> = known.collect();
-        let lost = self.lost(chat, &live);
-        let [listen, listened] = self.listen;
-        if known == self.known && lost == self.lost && listen == listened {
+        let version = |id: &ChitchatId| {
+            chitchat
+                .node_state(id)
+                .map_or(0, |state| state.max_version())
+        };
+        let member_versions = live.values().map(|&id| (id.clone(), version(id)));
+        let member_versions: BTreeMap<ChitchatId, u64> = member_versions.collect();
+        let lost = self.find_lost_members(chitchat, &live);
+        let [listen_requests, listen_requests_handled] = self.listen_requests;
+        if member_versions == self.member_versions
+            && lost == self.lost
+            && listen_requests == listen_requests_handled
+        {
             return None;
         }
-        self.listen[1] = listen;
-        self.known = known;
-        self.awaited.retain(|id, _| !self.known.contains_key(id));
+        self.listen_requests[1] = listen_requests;
+        self.member_versions = member_versions;
+        self.pending_members
+            .retain(|id, _| !self.member_versions.contains_key(id));
         self.lost = lost;
-        self.view = (self.view.0 + 1, Instant::now());
+        self.last_view = (self.last_view.0 + 1, Instant::now());
         if was_alone && !alone {
-            self.met = self.view;
+            self.rejoin_view = self.last_view;
         }
-        let members = self.known.keys().map(|id| {
-            let words = match chat.node_state(id) {
-                _ if *id == self.me => words.clone(),
-                Some(state) => Words::read(state.key_values()),
-                None => Words::read(std::iter::empty()),
+        let members = self.member_versions.keys().map(|id| {
+            let state = match chitchat.node_state(id) {
+                _ if *id == self.local_id => local_state.clone(),
+                Some(node_state) => MemberState::from_key_values(node_state.key_values()),
+                None => MemberState::from_key_values(std::iter::empty()),
             };
             let address = id.gossip_advertise_addr;
-            (id.node_id.to_string(), Member { address, words })
+            (id.node_id.to_string(), Member { address, state })
         });
-        Some(View {
-            number: self.view.0,
-            settled: true,
+        Some(MembershipView {
+            sequence: self.last_view.0,
+            converged: true,
             members: members.collect(),
             lost: self.lost.clone(),
-            listened: listen,
+            listen_requests_handled: listen_requests,
         })
     }
 
-    /// Those that have gone without a word, also of those that others tell of.
-    fn lost(&mut self, chat: &Chitchat, live: &BTreeMap<&str, &ChitchatId>) -> BTreeSet<String> {
+    /// Returns the members that died without announcing a shutdown, including members known only
+    /// through other nodes.
+    fn find_lost_members(
+        &mut self,
+        chitchat: &Chitchat,
+        live: &BTreeMap<&str, &ChitchatId>,
+    ) -> BTreeSet<String> {
         let mut lost = self.lost.clone();
-        let mut unheard = BTreeMap::new();
+        let mut dead_since = BTreeMap::new();
         let mut newest: BTreeMap<&str, &ChitchatId> = BTreeMap::new();
-        for id in chat.dead_nodes() {
+        for id in chitchat.dead_nodes() {
             let entry = newest.entry(&id.node_id).or_insert(id);
             if entry.generation_id < id.generation_id {
                 *entry = id;
             }
         }
         for (name, id) in newest {
-            let words = chat.node_state(id).map(|it| Words::read(it.key_values()));
-            if words.is_some_and(|it| it.standing.leaving) {
+            let state = chitchat
+                .node_state(id)
+                .map(|node_state| MemberState::from_key_values(node_state.key_values()));
+            if state.is_some_and(|state| state.election.leaving) {
                 lost.remove(name);
                 continue;
             }
-            // Of one that starts, too, the first word comes before its second heartbeat.
-            let since = self.unheard.get(name).copied().unwrap_or_else(Instant::now);
-            unheard.insert(name.to_owned(), since);
-            let was_live = self.known.keys().any(|it| *it.node_id == *name);
-            if was_live || since.elapsed() > 2 * DETECTION {
+            // chitchat also lists a starting member as dead until its second heartbeat, so wait
+            // before counting it as lost.
+            let since = self
+                .dead_since
+                .get(name)
+                .copied()
+                .unwrap_or_else(Instant::now);
+            dead_since.insert(name.to_owned(), since);
+            let was_live = self.member_versions.keys().any(|id| *id.node_id == *name);
+            if was_live || since.elapsed() > 2 * FAILURE_TIMEOUT {
                 lost.insert(name.to_owned());
             }
         }
-        self.unheard = unheard;
+        self.dead_since = dead_since;
         lost.retain(|name| !live.contains_key(name.as_str()));
         lost
     }
 
-    /// Whether the lease may be renewed: this node knows who is there, and the agent has
-    /// brought its claims in line with that and gets on.
-    fn may_renew(&mut self, pulse: Pulse) -> bool {
+    /// Checks whether the announce lease may be renewed: the view has converged, the agent has
+    /// acknowledged it in time, and the agent's main loop is making progress.
+    fn may_renew_lease(&mut self, signals: AgentSignals) -> bool {
         let now = Instant::now();
-        if pulse.turn != self.turn.0 {
-            self.turn = (pulse.turn, now);
+        if signals.heartbeat != self.last_heartbeat.0 {
+            self.last_heartbeat = (signals.heartbeat, now);
         }
-        let (view, since) = self.view;
-        let answered = pulse.seen == view || now - since < ANSWER;
-        self.is_settled() && answered && now - self.turn.1 < TURN
+        let (view, since) = self.last_view;
+        let acknowledged = signals.acked_view == view || now - since < VIEW_ACK_TIMEOUT;
+        self.is_converged() && acknowledged && now - self.last_heartbeat.1 < AGENT_HEARTBEAT_TIMEOUT
     }
 }

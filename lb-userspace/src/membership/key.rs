@@ -1,4 +1,4 @@
-//! The key that all members share: who has it may speak.
+//! The shared key that authenticates gossip messages.
 
 use std::{
     fs,
@@ -10,55 +10,57 @@ use std::{
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 
-/// Fewer bytes could be guessed.
-const SHORTEST: usize = 16;
-/// A longer file is some other file.
-const LONGEST: u64 = 4096;
-/// Bytes of a tag.
-pub(super) const TAG: usize = 32;
+/// Minimum key length in bytes. A shorter key could be guessed.
+const MIN_KEY_LEN: usize = 16;
+/// Maximum number of bytes read from a key file. A longer file is unlikely to be a key.
+const MAX_KEY_FILE_LEN: u64 = 4096;
+/// Length of an HMAC-SHA256 authentication tag, in bytes.
+pub(super) const TAG_LEN: usize = 32;
 
-/// How to make one, for messages.
-const REMEDY: &str = "make one with `openssl rand -base64 32 > FILE; chmod 600 FILE` and copy it \
+/// Instructions for creating a key, appended to error messages.
+const CREATE_KEY_HINT: &str = "make one with `openssl rand -base64 32 > FILE; chmod 600 FILE` and copy it \
                       to every node";
 
-/// A secret for HMAC-SHA256 (RFC 2104).
+/// The secret key with which gossip datagrams are authenticated by HMAC-SHA256 (RFC 2104).
 #[derive(Clone)]
-pub struct Key(Hmac<Sha256>);
+pub struct GossipKey(Hmac<Sha256>);
 
-/// Why a key file is not taken.
+/// An error from loading the gossip key file.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyError {
-    /// It cannot be read.
-    #[error("gossip key {path}: {source}; {REMEDY}")]
+    /// The key file cannot be read.
+    #[error("gossip key {path}: {source}; {CREATE_KEY_HINT}")]
     Unreadable {
-        /// The file.
+        /// The path of the key file.
         path: PathBuf,
-        /// Why.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// Others may read or change it.
+    /// The key file is accessible to users other than its owner.
     #[error("gossip key {path} has mode {mode:04o}, so other users can read it; chmod 600")]
-    Open {
-        /// The file.
+    InsecurePermissions {
+        /// The path of the key file.
         path: PathBuf,
-        /// Its permissions.
+        /// The file's permission bits.
         mode: u32,
     },
-    /// It holds too little.
-    #[error("gossip key {path} has {length} bytes, but needs at least {SHORTEST}; {REMEDY}")]
-    Short {
-        /// The file.
+    /// The key is shorter than the minimum length.
+    #[error(
+        "gossip key {path} has {length} bytes, but needs at least {MIN_KEY_LEN}; {CREATE_KEY_HINT}"
+    )]
+    TooShort {
+        /// The path of the key file.
         path: PathBuf,
-        /// Bytes without white space at the end.
+        /// The key's length in bytes, without trailing whitespace.
         length: usize,
     },
 }
 
-// === impl Key ===
+// === impl GossipKey ===
 
-impl Key {
-    /// Reads it from a file that only its owner may use; white space at the end is no part
-    /// of it.
+impl GossipKey {
+    /// Loads the key from a file that must be accessible only to its owner. Trailing whitespace is
+    /// ignored.
     pub fn load(path: &Path) -> Result<Self, KeyError> {
         let unreadable = |source| KeyError::Unreadable {
             path: path.to_path_buf(),
@@ -68,15 +70,15 @@ impl Key {
         let mode = file.metadata().map_err(unreadable)?.permissions().mode() & 0o7777;
         if mode & 0o077 != 0 {
             let path = path.to_path_buf();
-            return Err(KeyError::Open { path, mode });
+            return Err(KeyError::InsecurePermissions { path, mode });
         }
         let mut bytes = Vec::new();
-        file.take(LONGEST)
+        file.take(MAX_KEY_FILE_LEN)
             .read_to_end(&mut bytes)
             .map_err(unreadable)?;
         let secret = bytes.trim_ascii_end();
-        if secret.len() < SHORTEST {
-            return Err(KeyError::Short {
+        if secret.len() < MIN_KEY_LEN {
+            return Err(KeyError::TooShort {
                 path: path.to_path_buf(),
                 length: secret.len(),
             });
@@ -84,31 +86,32 @@ impl Key {
         Ok(Self::new(secret))
     }
 
-    /// Of these bytes.
+    /// Creates a key from the raw secret bytes.
     pub fn new(secret: &[u8]) -> Self {
-        // HMAC takes keys of any length: this cannot fail.
+        // HMAC accepts keys of any length, so this cannot fail.
         let mac = Hmac::new_from_slice(secret).unwrap_or_else(|_| Hmac::new(&Default::default()));
         Self(mac)
     }
 
-    /// The tag of a message.
-    pub(super) fn tag(&self, message: &[u8]) -> [u8; TAG] {
+    /// Computes the HMAC tag of a message.
+    pub(super) fn compute_tag(&self, message: &[u8]) -> [u8; TAG_LEN] {
         let mut mac = self.0.clone();
         mac.update(message);
         mac.finalize().into_bytes().into()
     }
 
-    /// The message of a datagram that begins with its right tag.
-    pub(super) fn open<'a>(&self, datagram: &'a [u8]) -> Option<&'a [u8]> {
-        let (tag, message) = datagram.split_first_chunk::<TAG>()?;
+    /// Verifies the HMAC tag at the start of a datagram. Returns the message that follows, or
+    /// `None` if the tag is invalid.
+    pub(super) fn verify_datagram<'a>(&self, datagram: &'a [u8]) -> Option<&'a [u8]> {
+        let (tag, message) = datagram.split_first_chunk::<TAG_LEN>()?;
         let mut mac = self.0.clone();
         mac.update(message);
         mac.verify_slice(tag).is_ok().then_some(message)
     }
 }
 
-impl std::fmt::Debug for Key {
-    /// Without the secret.
+impl std::fmt::Debug for GossipKey {
+    /// Prints a placeholder, so that the secret never appears in logs.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Key")
     }
@@ -119,13 +122,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_others_can_read_is_refused() {
+    fn key_file_is_rejected_if_readable_by_others_too_short_or_missing() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key");
         let load = |text: &str, mode: u32| {
             fs::write(&path, text).unwrap();
             fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
-            Key::load(&path).map_err(|error| error.to_string())
+            GossipKey::load(&path).map_err(|error| error.to_string())
         };
         let secret = "0123456789abcdef";
         assert!(load(secret, 0o600).is_ok());
@@ -138,7 +141,7 @@ mod tests {
         );
         fs::remove_file(&path).unwrap();
         assert!(
-            Key::load(&path)
+            GossipKey::load(&path)
                 .unwrap_err()
                 .to_string()
                 .contains("openssl rand")
@@ -146,19 +149,26 @@ mod tests {
     }
 
     #[test]
-    fn one_changed_bit_or_another_key_is_no_message() {
-        let key = Key::new(b"0123456789abcdef");
-        let mut datagram = key.tag(b"hello").to_vec();
+    fn verification_fails_for_a_flipped_bit_a_wrong_key_or_a_truncated_datagram() {
+        let key = GossipKey::new(b"0123456789abcdef");
+        let mut datagram = key.compute_tag(b"hello").to_vec();
         datagram.extend(b"hello");
-        assert_eq!(key.open(&datagram), Some(&b"hello"[..]));
-        assert_eq!(Key::new(b"0123456789abcdeF").open(&datagram), None);
+        assert_eq!(key.verify_datagram(&datagram), Some(&b"hello"[..]));
+        assert_eq!(
+            GossipKey::new(b"0123456789abcdeF").verify_datagram(&datagram),
+            None
+        );
         for bit in 0..datagram.len() * 8 {
             datagram[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(key.open(&datagram), None, "bit {bit}");
+            assert_eq!(key.verify_datagram(&datagram), None, "bit {bit}");
             datagram[bit / 8] ^= 1 << (bit % 8);
         }
         for length in 0..datagram.len() {
-            assert_eq!(key.open(&datagram[..length]), None, "{length} bytes");
+            assert_eq!(
+                key.verify_datagram(&datagram[..length]),
+                None,
+                "{length} bytes"
+            );
         }
     }
 }

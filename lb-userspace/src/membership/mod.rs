@@ -1,15 +1,17 @@
-//! Who is there: live membership of the nodes that share virtual IPs, by gossip.
+//! Gossip-based membership of the nodes that share VIPs.
 //!
-//! The protocol is scuttlebutt with a failure detector, by the crate chitchat; datagrams
-//! are authenticated here. A member is given up when nothing that it says has been heard of,
-//! by whatever way, for [`DETECTION`]. Gossip runs in a thread of its own, which also renews
-//! the lease under which the kernel program answers for addresses: an agent that is busy for
-//! a moment is not taken for dead, and one that does not get on loses its lease.
+//! The chitchat crate provides the Scuttlebutt protocol and a failure detector. This module adds
+//! datagram authentication. A member is declared dead when none of its heartbeats has arrived,
+//! directly or through other members, for [`FAILURE_TIMEOUT`].
+//!
+//! Gossip runs in its own thread, which also renews the announce lease: the deadline until which
+//! the kernel program answers ARP and NDP requests. A briefly busy agent is therefore not declared
+//! dead, while a hung agent loses its lease.
 //!
 //! ```text
-//! agent ── Words, beat ─► keeper (thread) ◄── datagrams ──► other nodes
-//!       ◄── View ────────   │
-//!                           └─► lease, renewed while all is well
+//! agent ── MemberState, heartbeat ─► gossip thread ◄── datagrams ──► other nodes
+//!       ◄── MembershipView ─────────   │
+//!                                      └─► announce lease, renewed while the agent is responsive
 //! ```
 
 mod features;
@@ -31,40 +33,44 @@ use std::{
 use nix::unistd::{AccessFlags, access};
 use tokio::sync::watch;
 
-use self::gossip_loop::Keeper;
+use self::gossip_loop::GossipChannels;
 pub use self::{
     features::{Feature, Features},
-    key::{Key, KeyError},
-    member_state::Words,
-    transport::Counters,
+    key::{GossipKey, KeyError},
+    member_state::MemberState,
+    transport::GossipCounters,
 };
 
-/// The port of gossip unless told otherwise.
+/// Default UDP port for gossip.
 pub const DEFAULT_PORT: u16 = 7947;
-/// A member of whom nothing was heard for so long is given up (at most a quarter later).
-pub const DETECTION: Duration = Duration::from_millis(600);
-/// How long the kernel program answers for addresses after the last renewal. Shorter than
-/// [`DETECTION`], so that a node that others have given up does not answer any more.
-pub const LEASE: Duration = Duration::from_millis(500);
+/// Time without a heartbeat after which a member is declared dead. Detection can take up to about a
+/// quarter longer.
+pub const FAILURE_TIMEOUT: Duration = Duration::from_millis(600);
+/// Duration of the announce lease: the kernel program answers ARP and NDP for this long after the
+/// last renewal. It is shorter than [`FAILURE_TIMEOUT`], so a node stops answering before its peers
+/// declare it dead.
+pub const ANNOUNCE_LEASE: Duration = Duration::from_millis(500);
 
-/// How to take part.
+/// The settings with which this node joins the gossip group.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// This node's name; no two members have the same.
+    /// This node's name, which must be unique among the members.
     pub node: String,
-    /// Where it listens, and is found by others.
+    /// The address that this node listens on and advertises to its peers.
     pub address: SocketAddr,
-    /// The key that all share.
-    pub key: Key,
-    /// For how long a node that comes back announces only what nobody else can.
+    /// The shared key that authenticates gossip messages.
+    pub key: GossipKey,
+    /// The period after rejoining during which this node takes only VIPs that no other node can
+    /// announce.
     pub hold_down: Duration,
-    /// A directory for the count of this node's starts.
+    /// The directory that stores this node's generation number across restarts.
     pub state_dir: PathBuf,
 }
 
 impl Options {
-    /// Finds out whether [`Membership::start`] can work, and leaves nothing behind.
-    pub fn check(&self) -> Result<(), MembershipError> {
+    /// Checks that [`Membership::start`] can succeed: the address can be bound and the state
+    /// directory is writable.
+    pub fn validate(&self) -> Result<(), MembershipError> {
         let address = self.address;
         if let Err(error) = UdpSocket::bind(address) {
             let reason = error.to_string();
@@ -80,162 +86,165 @@ impl Options {
     }
 }
 
-/// Why gossip cannot start.
+/// An error that prevents gossip from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum MembershipError {
-    /// The socket cannot be had.
+    /// The gossip socket cannot be opened.
     #[error(
         "gossip on {address}: {reason}; choose an address of this host and a free port with \
          --gossip-address IP[:PORT]"
     )]
     Socket {
-        /// Where.
+        /// The address that could not be bound.
         address: SocketAddr,
-        /// Why.
+        /// The text of the underlying error.
         reason: String,
     },
-    /// The count of starts cannot be kept.
+    /// The generation number, which increases with each restart, cannot be read or saved.
     #[error(
         "{path}: {source}; after a restart, other nodes would not accept this node's messages \
          without it: give a writable directory with --state-dir"
     )]
     Generation {
-        /// The file.
+        /// The generation file or its directory.
         path: PathBuf,
-        /// Why.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
-    /// No thread.
-    #[error("the thread for gossip: {0}")]
+    /// The gossip thread or its runtime cannot be created.
+    #[error("starting the gossip thread: {0}")]
     Thread(#[from] std::io::Error),
 }
 
-/// Who is there, at one moment.
+/// A snapshot of the gossip membership, as this node sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct View {
-    /// Counts views, so that an answer can say which one it is to.
-    pub number: u64,
-    /// Whether this node has listened long enough to know who is there. Until then it
-    /// announces nothing.
-    pub settled: bool,
-    /// Everybody that is live, this node among them, by name.
+pub struct MembershipView {
+    /// The view's sequence number, with which the agent acknowledges the view.
+    pub sequence: u64,
+    /// Whether this node has listened to gossip long enough to know the live members. Until then it
+    /// announces no VIP.
+    pub converged: bool,
+    /// The live members, including this node, by name.
     pub members: BTreeMap<String, Member>,
-    /// Members that have gone without a word, by name.
+    /// The names of members that stopped responding without announcing a shutdown.
     pub lost: BTreeSet<String>,
-    /// How often this node has been told to listen.
-    listened: u64,
+    /// Number of listen requests that the gossip thread had processed when it built this view.
+    listen_requests_handled: u64,
 }
 
-impl View {
-    /// Whether this node knows that nobody else is there.
-    pub fn is_deserted(&self) -> bool {
-        self.settled && self.members.len() <= 1
+impl MembershipView {
+    /// Checks whether the view has converged and contains no member other than this node.
+    pub fn is_isolated(&self) -> bool {
+        self.converged && self.members.len() <= 1
     }
 }
 
-/// A live member.
+/// A live member of the gossip group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// Where it is reached by gossip.
+    /// The member's gossip address.
     pub address: SocketAddr,
-    /// What it says.
-    pub words: Words,
+    /// The state that the member publishes by gossip.
+    pub state: MemberState,
 }
 
-/// Takes part for as long as it lives.
+/// A handle to the gossip thread. This node stays a member until the handle is dropped.
 pub struct Membership {
-    view: watch::Receiver<View>,
-    words: watch::Sender<Words>,
+    view: watch::Receiver<MembershipView>,
+    local_state: watch::Sender<MemberState>,
     seeds: watch::Sender<BTreeSet<SocketAddr>>,
-    pulse: watch::Sender<Pulse>,
-    counters: Arc<Counters>,
+    signals: watch::Sender<AgentSignals>,
+    counters: Arc<GossipCounters>,
     thread: Option<JoinHandle<()>>,
 }
 
-/// What the agent's own task tells the keeper, so that the lease is renewed.
+/// The heartbeat and requests that the agent's main loop sends to the gossip thread, which needs
+/// them to renew the announce lease.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Pulse {
-    /// The last view that claims were brought in line with.
-    seen: u64,
-    /// A number that changes with every turn of the agent's loop.
-    turn: u64,
-    /// How often this node has been told to listen.
-    listen: u64,
-    /// Stop.
+struct AgentSignals {
+    /// The sequence number of the last view that the agent has reconciled its VIP claims with.
+    acked_view: u64,
+    /// A counter that increases with every iteration of the agent's main loop.
+    heartbeat: u64,
+    /// Number of listening periods that the agent has requested.
+    listen_requests: u64,
+    /// Whether the gossip thread should shut down.
     stop: bool,
 }
 
 // === impl Membership ===
 
 impl Membership {
-    /// Starts gossip. `renew` is called while the lease may be renewed, a few times within
-    /// each [`LEASE`].
+    /// Starts the gossip thread. The thread calls `renew_lease` several times per
+    /// [`ANNOUNCE_LEASE`] as long as the lease may be renewed.
     ///
     /// # Errors
-    /// Where the address is none of this host's or is taken, or the state directory cannot
-    /// be written.
+    /// Fails if the address is not local or is in use, or if the state directory is not writable.
     pub fn start(
         options: Options,
-        renew: impl FnMut() + Send + 'static,
+        renew_lease: impl FnMut() + Send + 'static,
     ) -> Result<Self, MembershipError> {
-        let counters = Arc::<Counters>::default();
-        let (view, view_receiver) = watch::channel(View::default());
-        let (words, words_receiver) = watch::channel(Words {
-            // From the first datagram on, so that no peer takes this node for an older release.
+        let counters = Arc::<GossipCounters>::default();
+        let (view, view_receiver) = watch::channel(MembershipView::default());
+        let (local_state, state_receiver) = watch::channel(MemberState {
+            // Advertise the features in the very first datagram, so that no peer mistakes this node
+            // for an older release.
             features: Features::supported(),
-            ..Words::default()
+            ..MemberState::default()
         });
         let (seeds, seeds_receiver) = watch::channel(BTreeSet::new());
-        let (pulse, pulse_receiver) = watch::channel(Pulse::default());
-        let keeper = Keeper {
+        let (signals, signal_receiver) = watch::channel(AgentSignals::default());
+        let channels = GossipChannels {
             view,
-            words: words_receiver,
+            local_state: state_receiver,
             seeds: seeds_receiver,
-            pulse: pulse_receiver,
-            renew: Box::new(renew),
+            signals: signal_receiver,
+            renew_lease: Box::new(renew_lease),
         };
-        let thread = gossip_loop::spawn(keeper, options, Arc::clone(&counters))?;
+        let thread = gossip_loop::spawn_gossip_thread(channels, options, Arc::clone(&counters))?;
         Ok(Self {
             view: view_receiver,
-            words,
+            local_state,
             seeds,
-            pulse,
+            signals,
             counters,
             thread: Some(thread),
         })
     }
 
-    /// Who is there now.
-    pub fn view(&self) -> View {
+    /// Returns the current membership view.
+    pub fn view(&self) -> MembershipView {
         let mut view = self.view.borrow().clone();
-        view.settled &= view.listened == self.pulse.borrow().listen;
+        view.converged &= view.listen_requests_handled == self.signals.borrow().listen_requests;
         view
     }
 
-    /// Listens before the view counts again, as after the start but for half as long.
-    pub fn listen(&self) {
-        self.pulse.send_modify(|pulse| pulse.listen += 1);
+    /// Starts a new listening period, half as long as the one at startup. The view counts as not
+    /// converged until the period ends.
+    pub fn start_listening_period(&self) {
+        self.signals
+            .send_modify(|signals| signals.listen_requests += 1);
     }
 
-    /// Waits until somebody came, went or says something else. Cancel safe. Never returns
-    /// where gossip has ended; [`Self::is_running`] tells.
+    /// Waits until a member joins, leaves or changes its state. Cancel safe. Never returns once the
+    /// gossip thread has ended; see [`Self::is_running`].
     pub async fn changed(&mut self) {
         if self.view.changed().await.is_err() {
             std::future::pending::<()>().await;
         }
     }
 
-    /// Says something else from now on; what is the same costs nothing.
-    pub fn say(&self, words: Words) {
-        self.words.send_if_modified(|current| {
-            let modified = *current != words;
-            *current = words;
+    /// Publishes this node's state to the other members. Does nothing if the state is unchanged.
+    pub fn publish_state(&self, state: MemberState) {
+        self.local_state.send_if_modified(|current| {
+            let modified = *current != state;
+            *current = state;
             modified
         });
     }
 
-    /// Where others may be found that are not known yet.
-    pub fn seek(&self, addresses: BTreeSet<SocketAddr>) {
+    /// Sets the seed addresses, which are contacted to discover members that are not yet known.
+    pub fn set_seeds(&self, addresses: BTreeSet<SocketAddr>) {
         self.seeds.send_if_modified(|current| {
             let modified = *current != addresses;
             *current = addresses;
@@ -243,42 +252,46 @@ impl Membership {
         });
     }
 
-    /// Claims are in line with this view: the lease may be renewed for a while.
-    pub fn confirm(&self, view: u64) {
-        self.pulse.send_modify(|pulse| {
-            pulse.seen = view;
-            pulse.turn += 1;
+    /// Reports that the agent has reconciled its VIP claims with the view of this sequence number,
+    /// which allows the announce lease to be renewed for a while.
+    pub fn acknowledge_view(&self, sequence: u64) {
+        self.signals.send_modify(|signals| {
+            signals.acked_view = sequence;
+            signals.heartbeat += 1;
         });
     }
 
-    /// Datagrams, for the status.
-    pub fn counters(&self) -> &Counters {
+    /// Returns the gossip message counters shown by `naru status`.
+    pub fn counters(&self) -> &GossipCounters {
         &self.counters
     }
 
-    /// Whether gossip goes on.
+    /// Checks whether the gossip thread is still running.
     pub fn is_running(&self) -> bool {
-        self.thread.as_ref().is_some_and(|it| !it.is_finished())
+        self.thread
+            .as_ref()
+            .is_some_and(|thread| !thread.is_finished())
     }
 
-    /// Ends gossip; others have been told by [`Words`] before.
+    /// Stops the gossip thread. The caller should first announce the shutdown through its
+    /// [`MemberState`].
     pub fn stop(mut self) {
-        self.end();
+        self.stop_thread();
     }
 
-    fn end(&mut self) {
-        self.pulse.send_modify(|pulse| pulse.stop = true);
+    fn stop_thread(&mut self) {
+        self.signals.send_modify(|signals| signals.stop = true);
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {
-            tracing::error!("the thread for gossip had panicked");
+            tracing::error!("the gossip thread panicked");
         }
     }
 }
 
 impl Drop for Membership {
     fn drop(&mut self) {
-        self.end();
+        self.stop_thread();
     }
 }
 

@@ -10,25 +10,31 @@ use chitchat::{
     transport::{Socket, Transport},
 };
 
-use super::{transport::Sealed, *};
-use crate::election::Standing;
+use super::{transport::AuthenticatedTransport, *};
+use crate::election::MemberElectionState;
 
 const SECRET: &[u8] = b"a key for the tests of gossip";
 
-/// A member on loopback, with its own state directory.
-struct Node {
+/// A gossip member on the loopback interface, with its own state directory.
+struct TestNode {
     membership: Membership,
     renewals: Arc<AtomicU64>,
     address: SocketAddr,
     state_dir: tempfile::TempDir,
 }
 
-impl Node {
+impl TestNode {
     fn new(name: &str, key: &[u8], seeds: &[SocketAddr]) -> Self {
-        Self::again(name, key, seeds, free(), tempfile::tempdir().unwrap())
+        Self::start_at(
+            name,
+            key,
+            seeds,
+            free_address(),
+            tempfile::tempdir().unwrap(),
+        )
     }
 
-    fn again(
+    fn start_at(
         name: &str,
         key: &[u8],
         seeds: &[SocketAddr],
@@ -39,7 +45,7 @@ impl Node {
         let options = Options {
             node: name.to_owned(),
             address,
-            key: Key::new(key),
+            key: GossipKey::new(key),
             hold_down: Duration::ZERO,
             state_dir: state_dir.path().to_path_buf(),
         };
@@ -48,7 +54,7 @@ impl Node {
             count.fetch_add(1, Ordering::Relaxed);
         };
         let membership = Membership::start(options, renew).unwrap();
-        membership.seek(seeds.iter().copied().collect());
+        membership.set_seeds(seeds.iter().copied().collect());
         Self {
             membership,
             renewals,
@@ -57,201 +63,212 @@ impl Node {
         }
     }
 
-    fn members(&self) -> Vec<String> {
+    fn member_names(&self) -> Vec<String> {
         self.membership.view().members.into_keys().collect()
     }
 
-    fn say(&self, change: impl FnOnce(&mut Standing)) {
-        let mut words = Words::default();
-        change(&mut words.standing);
-        self.membership.say(words);
+    fn publish_election_state(&self, change: impl FnOnce(&mut MemberElectionState)) {
+        let mut state = MemberState::default();
+        change(&mut state.election);
+        self.membership.publish_state(state);
     }
 
-    fn wait(&self, what: &str, holds: impl Fn(&View) -> bool) -> Duration {
-        let begun = Instant::now();
-        while !holds(&self.membership.view()) {
+    fn wait_until(
+        &self,
+        description: &str,
+        condition: impl Fn(&MembershipView) -> bool,
+    ) -> Duration {
+        let start = Instant::now();
+        while !condition(&self.membership.view()) {
             let view = self.membership.view();
             assert!(
-                begun.elapsed() < Duration::from_secs(10),
-                "{what}: {view:?}"
+                start.elapsed() < Duration::from_secs(10),
+                "{description}: {view:?}"
             );
             std::thread::sleep(Duration::from_millis(5));
         }
-        begun.elapsed()
+        start.elapsed()
     }
 
-    fn sees(&self, names: &[&str]) -> Duration {
-        self.wait(&format!("sees {names:?}"), |view| {
+    fn wait_for_members(&self, names: &[&str]) -> Duration {
+        self.wait_until(&format!("members are {names:?}"), |view| {
             view.members.keys().eq(names)
         })
     }
 }
 
-/// A port that is free, as far as a moment ago.
-fn free() -> SocketAddr {
+/// Returns a loopback address with a UDP port that was free a moment ago.
+fn free_address() -> SocketAddr {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     socket.local_addr().unwrap()
 }
 
 #[test]
-fn members_find_each_other_hear_and_bury_each_other() {
-    let a = Node::new("a", SECRET, &[]);
-    let b = Node::new("b", SECRET, &[a.address]);
-    let c = Node::new("c", SECRET, &[a.address]);
+fn members_discover_each_other_exchange_state_and_detect_failures() {
+    let a = TestNode::new("a", SECRET, &[]);
+    let b = TestNode::new("b", SECRET, &[a.address]);
+    let c = TestNode::new("c", SECRET, &[a.address]);
     for node in [&a, &b, &c] {
-        node.sees(&["a", "b", "c"]);
+        node.wait_for_members(&["a", "b", "c"]);
     }
-    a.say(|it| it.claims = ["192.168.56.11".parse().unwrap()].into());
-    let heard = |view: &View| view.members["a"].words.standing.claims.len() == 1;
-    let took = b.wait("a's claim", heard).max(c.wait("a's claim", heard));
+    a.publish_election_state(|state| {
+        state.claimed_vips = ["192.168.56.11".parse().unwrap()].into()
+    });
+    let has_claim =
+        |view: &MembershipView| view.members["a"].state.election.claimed_vips.len() == 1;
+    let took = b
+        .wait_until("a's claim", has_claim)
+        .max(c.wait_until("a's claim", has_claim));
     assert!(took < Duration::from_millis(500), "{took:?}");
 
-    // A thread that ends without a word, as far as others can tell.
+    // To its peers, dropping a node looks like a crash, because it announces no shutdown.
     drop(c);
-    let took = a.sees(&["a", "b"]);
+    let took = a.wait_for_members(&["a", "b"]);
     assert!(took < Duration::from_millis(1500), "{took:?}");
-    a.wait("c is lost", |view| view.lost.contains("c"));
+    a.wait_until("c is lost", |view| view.lost.contains("c"));
 
-    b.say(|it| it.leaving = true);
-    a.wait("b leaves", |view| view.members["b"].words.standing.leaving);
+    b.publish_election_state(|state| state.leaving = true);
+    a.wait_until("b leaves", |view| view.members["b"].state.election.leaving);
     drop(b);
-    a.sees(&["a"]);
+    a.wait_for_members(&["a"]);
     assert_eq!(a.membership.view().lost, ["c".to_owned()].into());
 }
 
 #[test]
-fn who_comes_back_is_not_lost_and_not_its_former_self() {
-    let a = Node::new("a", SECRET, &[]);
-    let b = Node::new("b", SECRET, &[a.address]);
-    a.sees(&["a", "b"]);
-    b.say(|it| it.leaving = true);
-    a.wait("b leaves", |view| view.members["b"].words.standing.leaving);
-    let Node {
+fn restarted_member_rejoins_with_fresh_state_and_is_not_reported_lost() {
+    let a = TestNode::new("a", SECRET, &[]);
+    let b = TestNode::new("b", SECRET, &[a.address]);
+    a.wait_for_members(&["a", "b"]);
+    b.publish_election_state(|state| state.leaving = true);
+    a.wait_until("b leaves", |view| view.members["b"].state.election.leaving);
+    let TestNode {
         membership,
         address,
         state_dir,
         ..
     } = b;
     membership.stop();
-    let b = Node::again("b", SECRET, &[a.address], address, state_dir);
-    a.wait("b is back", |view| {
+    let b = TestNode::start_at("b", SECRET, &[a.address], address, state_dir);
+    a.wait_until("b is back", |view| {
         let b = view.members.get("b");
-        b.is_some_and(|it| !it.words.standing.leaving)
+        b.is_some_and(|member| !member.state.election.leaving)
     });
     assert_eq!(a.membership.view().lost.len(), 0);
-    assert_eq!(b.sees(&["a", "b"]).as_secs(), 0);
+    assert_eq!(b.wait_for_members(&["a", "b"]).as_secs(), 0);
 }
 
 #[test]
-fn another_key_is_counted_and_ignored() {
-    let a = Node::new("a", SECRET, &[]);
-    let forger = Node::new("z", b"another key, of equal length!!", &[a.address]);
-    forger.sees(&["z"]);
-    // Junk of all lengths, too.
+fn datagrams_with_a_wrong_key_are_counted_and_ignored() {
+    let a = TestNode::new("a", SECRET, &[]);
+    let forger = TestNode::new("z", b"another key, of equal length!!", &[a.address]);
+    forger.wait_for_members(&["z"]);
+    // Also send garbage datagrams of various lengths.
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     for length in (0..1500).step_by(100) {
         socket.send_to(&vec![0xa5; length], a.address).unwrap();
     }
     std::thread::sleep(Duration::from_millis(1500));
-    assert_eq!(a.members(), ["a"]);
+    assert_eq!(a.member_names(), ["a"]);
     assert!(a.membership.counters().rejected() > 15);
     assert_eq!(a.membership.counters().received(), 0);
 }
 
 #[test]
-fn the_lease_is_renewed_for_an_agent_that_gets_on() {
-    let a = Node::new("a", SECRET, &[]);
+fn announce_lease_is_renewed_only_while_the_agent_acknowledges_views() {
+    let a = TestNode::new("a", SECRET, &[]);
     let renewals = || a.renewals.load(Ordering::Relaxed);
-    // Not before it knows who is there.
+    // The lease is not renewed before the view has converged.
     let mut before = renewals();
-    while !a.membership.view().settled {
+    while !a.membership.view().converged {
         assert_eq!(before, 0);
         std::thread::sleep(Duration::from_millis(5));
         before = renewals();
     }
-    let is_renewed = || {
-        a.membership.confirm(a.membership.view().number);
+    let assert_renewed_after_ack = || {
+        a.membership.acknowledge_view(a.membership.view().sequence);
         let before = renewals();
-        a.wait("renewed again and again", |_| renewals() >= before + 4);
+        a.wait_until("the lease is renewed repeatedly", |_| {
+            renewals() >= before + 4
+        });
     };
-    is_renewed();
+    assert_renewed_after_ack();
 
-    let b = Node::new("b", SECRET, &[a.address]);
-    a.wait("b counts", |view| {
+    let b = TestNode::new("b", SECRET, &[a.address]);
+    a.wait_until("b is ready", |view| {
         let b = view.members.get("b");
-        b.is_some_and(|it| !it.words.standing.starting)
+        b.is_some_and(|member| !member.state.election.starting)
     });
-    // The agent has not answered the new view.
+    // Renewal stops because the agent has not acknowledged the new view.
     std::thread::sleep(Duration::from_millis(400));
     let before = renewals();
     std::thread::sleep(Duration::from_millis(300));
     assert_eq!(renewals(), before);
-    is_renewed();
+    assert_renewed_after_ack();
     drop(b);
 }
 
 #[test]
-fn who_is_told_to_listen_is_not_settled_until_it_has() {
-    let a = Node::new("a", SECRET, &[]);
-    a.wait("settled", |view| view.is_deserted());
-    a.membership.listen();
-    assert!(!a.membership.view().settled);
-    // Others learn that they must not count on it.
-    let b = Node::new("b", SECRET, &[a.address]);
-    let took = a.wait("settled again", |view| view.settled);
+fn view_is_not_converged_until_a_requested_listening_period_ends() {
+    let a = TestNode::new("a", SECRET, &[]);
+    a.wait_until("converged", |view| view.is_isolated());
+    a.membership.start_listening_period();
+    assert!(!a.membership.view().converged);
+    // Peers see a listening node as starting.
+    let b = TestNode::new("b", SECRET, &[a.address]);
+    let took = a.wait_until("converged again", |view| view.converged);
     assert!(took >= Duration::from_millis(400), "{took:?}");
     assert!(took < Duration::from_millis(900), "{took:?}");
-    b.sees(&["a", "b"]);
-    a.membership.listen();
-    let starting = |view: &View| view.members["a"].words.standing.starting;
-    b.wait("a listens", starting);
-    b.wait("a has listened", |view| !starting(view));
+    b.wait_for_members(&["a", "b"]);
+    a.membership.start_listening_period();
+    let starting = |view: &MembershipView| view.members["a"].state.election.starting;
+    b.wait_until("a listens", starting);
+    b.wait_until("a has listened", |view| !starting(view));
 }
 
 #[test]
-fn who_was_alone_is_not_counted_on_until_it_has_heard_others() {
-    let a = Node::new("a", SECRET, &[]);
-    let b = Node::new("b", SECRET, &[]);
-    a.wait("settled", |view| view.is_deserted());
-    b.wait("settled", |view| view.is_deserted());
-    let starting = |view: &View| Some(view.members.get("a")?.words.standing.starting);
-    // Only b looks for the other, and knows of it first.
-    b.membership.seek([a.address].into());
-    b.wait("a is there", |view| starting(view).is_some());
+fn isolated_member_appears_as_starting_until_it_acknowledges_a_view_with_peers() {
+    let a = TestNode::new("a", SECRET, &[]);
+    let b = TestNode::new("b", SECRET, &[]);
+    a.wait_until("converged", |view| view.is_isolated());
+    b.wait_until("converged", |view| view.is_isolated());
+    let starting = |view: &MembershipView| Some(view.members.get("a")?.state.election.starting);
+    // Only b has a seed, so b learns of a first.
+    b.membership.set_seeds([a.address].into());
+    b.wait_until("a is a member", |view| starting(view).is_some());
     assert_eq!(starting(&b.membership.view()), Some(true));
-    a.sees(&["a", "b"]);
-    // It may be about to listen, for as long as its agent has not answered that.
+    a.wait_for_members(&["a", "b"]);
+    // Until its agent acknowledges the view, a may still start a listening period.
     std::thread::sleep(Duration::from_millis(150));
     assert_eq!(starting(&b.membership.view()), Some(true));
-    a.membership.confirm(a.membership.view().number);
-    let took = b.wait("a counts", |view| starting(view) == Some(false));
+    a.membership.acknowledge_view(a.membership.view().sequence);
+    let took = b.wait_until("a is ready", |view| starting(view) == Some(false));
     assert!(took < Duration::from_millis(500), "{took:?}");
 }
 
-/// A member that is heard, and hears nobody while `deaf`: as after a split, when one direction
-/// opens before the other.
-struct Deaf {
-    sealed: Sealed,
-    deaf: Arc<AtomicBool>,
+/// A transport that sends normally but drops all received messages while `drop_incoming` is set.
+/// Simulates a partition that heals in one direction first.
+struct SendOnlyTransport {
+    inner: AuthenticatedTransport,
+    drop_incoming: Arc<AtomicBool>,
 }
 
-struct DeafSocket {
+struct SendOnlySocket {
     socket: Box<dyn Socket>,
-    deaf: Arc<AtomicBool>,
+    drop_incoming: Arc<AtomicBool>,
 }
 
 #[async_trait]
-impl Transport for Deaf {
+impl Transport for SendOnlyTransport {
     async fn open(&self, address: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
-        Ok(Box::new(DeafSocket {
-            socket: self.sealed.open(address).await?,
-            deaf: Arc::clone(&self.deaf),
+        Ok(Box::new(SendOnlySocket {
+            socket: self.inner.open(address).await?,
+            drop_incoming: Arc::clone(&self.drop_incoming),
         }))
     }
 }
 
 #[async_trait]
-impl Socket for DeafSocket {
+impl Socket for SendOnlySocket {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
         self.socket.send(to, message).await
     }
@@ -259,7 +276,7 @@ impl Socket for DeafSocket {
     async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
         loop {
             let received = self.socket.recv().await?;
-            if !self.deaf.load(Ordering::Relaxed) {
+            if !self.drop_incoming.load(Ordering::Relaxed) {
                 return Ok(received);
             }
         }
@@ -267,14 +284,14 @@ impl Socket for DeafSocket {
 }
 
 #[tokio::test]
-async fn who_is_heard_but_does_not_answer_is_not_there_yet() {
-    let a = Node::new("a", SECRET, &[]);
-    let deaf = Arc::new(AtomicBool::new(true));
-    let transport = Deaf {
-        sealed: Sealed::new(Key::new(SECRET), Arc::default()),
-        deaf: Arc::clone(&deaf),
+async fn member_that_sends_but_does_not_reply_stays_out_of_the_view_until_it_replies() {
+    let a = TestNode::new("a", SECRET, &[]);
+    let drop_incoming = Arc::new(AtomicBool::new(true));
+    let transport = SendOnlyTransport {
+        inner: AuthenticatedTransport::new(GossipKey::new(SECRET), Arc::default()),
+        drop_incoming: Arc::clone(&drop_incoming),
     };
-    let address = free();
+    let address = free_address();
     let config = ChitchatConfig {
         chitchat_id: ChitchatId::new("b".to_owned(), 1, address),
         cluster_id: "naru".to_owned(),
@@ -289,27 +306,31 @@ async fn who_is_heard_but_does_not_answer_is_not_there_yet() {
     let b = spawn_chitchat(config, Vec::new(), &transport)
         .await
         .unwrap();
-    let begun = Instant::now();
-    let sees = |names: &[&str]| a.members() == names;
-    while begun.elapsed() < Duration::from_millis(1500) {
-        assert!(!sees(&["a", "b"]), "after {:?}", begun.elapsed());
-        // It would take what b has.
-        assert!(!a.membership.view().settled, "after {:?}", begun.elapsed());
+    let start = Instant::now();
+    let has_members = |names: &[&str]| a.member_names() == names;
+    while start.elapsed() < Duration::from_millis(1500) {
+        assert!(!has_members(&["a", "b"]), "after {:?}", start.elapsed());
+        // If a converged now, it would take the VIPs that b owns.
+        assert!(
+            !a.membership.view().converged,
+            "after {:?}",
+            start.elapsed()
+        );
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    deaf.store(false, Ordering::Relaxed);
-    let answers = Instant::now();
-    while !sees(&["a", "b"]) {
-        assert!(answers.elapsed() < Duration::from_millis(400));
+    drop_incoming.store(false, Ordering::Relaxed);
+    let unblocked_at = Instant::now();
+    while !has_members(&["a", "b"]) {
+        assert!(unblocked_at.elapsed() < Duration::from_millis(400));
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     b.shutdown().await.unwrap();
 }
 
 #[test]
-fn many_allocations_reach_everybody() {
-    let a = Node::new("a", SECRET, &[]);
-    let mut words = Words::default();
+fn two_thousand_allocations_reach_a_peer_without_oversized_messages() {
+    let a = TestNode::new("a", SECRET, &[]);
+    let mut state = MemberState::default();
     for n in 0..2000 {
         let value = format!(
             "{{\"pool\":\"lan\",\"ips\":[\"10.{}.{}.{}\"],\"stamp\":{n}}}",
@@ -317,16 +338,16 @@ fn many_allocations_reach_everybody() {
             n / 250,
             n % 250
         );
-        words
+        state
             .allocations
-            .wanted
+            .configured
             .insert(format!("namespace-{}/service-{n}", n % 13), value);
     }
-    a.membership.say(words.clone());
-    let b = Node::new("b", SECRET, &[a.address]);
-    b.wait("all allocations", |view| {
+    a.membership.publish_state(state.clone());
+    let b = TestNode::new("b", SECRET, &[a.address]);
+    b.wait_until("all allocations", |view| {
         let a = view.members.get("a");
-        a.is_some_and(|it| it.words.allocations == words.allocations)
+        a.is_some_and(|member| member.state.allocations == state.allocations)
     });
     assert_eq!(a.membership.counters().oversized(), 0);
 }

@@ -1,5 +1,5 @@
-//! Datagrams that carry gossip: a tag, then the message. What has a wrong tag is counted
-//! and otherwise as if it had never come.
+//! Authenticated UDP transport for gossip. Each datagram is an HMAC tag followed by the message.
+//! Datagrams with an invalid tag are counted and dropped.
 
 use std::{
     collections::BTreeMap,
@@ -23,181 +23,183 @@ use nix::sys::socket::{
 use socket2::SockRef;
 use tokio::{net::UdpSocket, time::Instant};
 
-use super::key::{Key, TAG};
+use super::key::{GossipKey, TAG_LEN};
 
-/// The most that a datagram over IPv4 carries.
-const LONGEST: usize = 65_507;
-/// Datagrams for a node that is off stay in the send buffer until ARP gives up, after three seconds.
-/// Twenty such nodes fill the default, and then nothing leaves for the others.
-const SEND_BUFFER: usize = 32 << 20;
+/// Maximum payload of a UDP datagram over IPv4, in bytes.
+const MAX_DATAGRAM_LEN: usize = 65_507;
+/// Size of the socket's send buffer. Datagrams for a powered-off node stay in the buffer until ARP
+/// times out after three seconds. Twenty such nodes would fill a default-sized buffer and block
+/// gossip to all other nodes.
+const SEND_BUFFER_BYTES: usize = 32 << 20;
 
-/// Gossip over UDP, every message authenticated.
-pub(super) struct Sealed {
-    key: Key,
-    counters: Arc<Counters>,
-    answers: Answers,
+/// A chitchat transport over UDP that authenticates every message with an HMAC.
+pub(super) struct AuthenticatedTransport {
+    key: GossipKey,
+    counters: Arc<GossipCounters>,
+    reply_times: ReplyTimes,
 }
 
-/// When a member last answered what this one had sent, by its address. An answer brings what the
-/// member says at that moment; that it is alive, others tell as well.
+/// The time of each member's last direct reply, by gossip address. A direct reply carries the
+/// member's current state, whereas its heartbeat can also be relayed by other nodes.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Answers(Arc<Mutex<BTreeMap<SocketAddr, Instant>>>);
+pub(super) struct ReplyTimes(Arc<Mutex<BTreeMap<SocketAddr, Instant>>>);
 
-/// What came, and what was sent.
+/// Counters of received, sent and dropped gossip messages.
 #[derive(Debug, Default)]
-pub struct Counters {
+pub struct GossipCounters {
     received: AtomicU64,
     sent: AtomicU64,
     rejected: AtomicU64,
     oversized: AtomicU64,
 }
 
-struct SealedSocket {
+struct AuthenticatedSocket {
     socket: UdpSocket,
-    key: Key,
-    counters: Arc<Counters>,
-    answers: Answers,
+    key: GossipKey,
+    counters: Arc<GossipCounters>,
+    reply_times: ReplyTimes,
     buffer: Box<[u8]>,
 }
 
-// === impl Counters ===
+// === impl GossipCounters ===
 
-impl Counters {
-    /// Messages that came.
+impl GossipCounters {
+    /// Returns the number of valid messages received.
     pub fn received(&self) -> u64 {
         self.received.load(Ordering::Relaxed)
     }
 
-    /// Messages sent.
+    /// Returns the number of messages sent.
     pub fn sent(&self) -> u64 {
         self.sent.load(Ordering::Relaxed)
     }
 
-    /// Datagrams with a wrong tag, or that are no message: of another key, or forged.
+    /// Returns the number of datagrams that were dropped because their HMAC tag was invalid or
+    /// their message was malformed.
     pub fn rejected(&self) -> u64 {
         self.rejected.load(Ordering::Relaxed)
     }
 
-    /// Messages that do not fit a datagram and were not sent.
+    /// Returns the number of messages that were not sent because they do not fit into a datagram.
     pub fn oversized(&self) -> u64 {
         self.oversized.load(Ordering::Relaxed)
     }
 
-    fn count(counter: &AtomicU64) {
+    fn increment(counter: &AtomicU64) {
         counter.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-// === impl Answers ===
+// === impl ReplyTimes ===
 
-impl Answers {
-    /// The last one from there.
-    pub(super) fn last(&self, from: SocketAddr) -> Option<Instant> {
-        self.all().get(&from).copied()
+impl ReplyTimes {
+    /// Returns the time of the last direct reply from the address `from`.
+    pub(super) fn last_reply_from(&self, from: SocketAddr) -> Option<Instant> {
+        self.lock().get(&from).copied()
     }
 
-    /// Forgets all that are not from these.
+    /// Removes the entries of all addresses for which `is_member` returns false.
     pub(super) fn retain(&self, is_member: impl Fn(SocketAddr) -> bool) {
-        self.all().retain(|from, _| is_member(*from));
+        self.lock().retain(|from, _| is_member(*from));
     }
 
-    fn note(&self, from: SocketAddr) {
-        self.all().insert(from, Instant::now());
+    fn record_reply(&self, from: SocketAddr) {
+        self.lock().insert(from, Instant::now());
     }
 
-    fn all(&self) -> MutexGuard<'_, BTreeMap<SocketAddr, Instant>> {
-        // No entry is ever half written.
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<SocketAddr, Instant>> {
+        // Poisoning is harmless, because an entry is never left half written.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-// === impl Sealed ===
+// === impl AuthenticatedTransport ===
 
-impl Sealed {
-    pub(super) fn new(key: Key, counters: Arc<Counters>) -> Self {
+impl AuthenticatedTransport {
+    pub(super) fn new(key: GossipKey, counters: Arc<GossipCounters>) -> Self {
         Self {
             key,
             counters,
-            answers: Answers::default(),
+            reply_times: ReplyTimes::default(),
         }
     }
 
-    /// Who answers.
-    pub(super) fn answers(&self) -> Answers {
-        self.answers.clone()
+    /// Returns a shared handle to the reply times that this transport's sockets record.
+    pub(super) fn reply_times(&self) -> ReplyTimes {
+        self.reply_times.clone()
     }
 }
 
 #[async_trait]
-impl Transport for Sealed {
+impl Transport for AuthenticatedTransport {
     async fn open(&self, listen_addr: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
         let socket = UdpSocket::bind(listen_addr).await?;
         // Without CAP_NET_ADMIN, `net.core.wmem_max` is the limit.
-        setsockopt(&socket, SndBufForce, &SEND_BUFFER)
-            .or_else(|_| setsockopt(&socket, SndBuf, &SEND_BUFFER))?;
-        Ok(Box::new(SealedSocket {
+        setsockopt(&socket, SndBufForce, &SEND_BUFFER_BYTES)
+            .or_else(|_| setsockopt(&socket, SndBuf, &SEND_BUFFER_BYTES))?;
+        Ok(Box::new(AuthenticatedSocket {
             socket,
             key: self.key.clone(),
             counters: Arc::clone(&self.counters),
-            answers: self.answers.clone(),
-            buffer: vec![0; LONGEST].into(),
+            reply_times: self.reply_times.clone(),
+            buffer: vec![0; MAX_DATAGRAM_LEN].into(),
         }))
     }
 }
 
-// === impl SealedSocket ===
+// === impl AuthenticatedSocket ===
 
 #[async_trait]
-impl Socket for SealedSocket {
+impl Socket for AuthenticatedSocket {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
-        let mut datagram = vec![0; TAG];
+        let mut datagram = vec![0; TAG_LEN];
         message.serialize(&mut datagram);
-        if datagram.len() > LONGEST {
-            Counters::count(&self.counters.oversized);
+        if datagram.len() > MAX_DATAGRAM_LEN {
+            GossipCounters::increment(&self.counters.oversized);
             return Ok(());
         }
-        let tag = self.key.tag(&datagram[TAG..]);
-        datagram[..TAG].copy_from_slice(&tag);
-        // Never waits for room: the task that sends also receives.
+        let tag = self.key.compute_tag(&datagram[TAG_LEN..]);
+        datagram[..TAG_LEN].copy_from_slice(&tag);
+        // Never wait for buffer space, because the same task also receives.
         match SockRef::from(&self.socket).send_to(&datagram, &to.into()) {
-            Ok(_) => Counters::count(&self.counters.sent),
-            // A cable that is out, a node that is off, a full queue: the next round sends
-            // again, and silence is what others go by.
+            Ok(_) => GossipCounters::increment(&self.counters.sent),
+            // The link or the peer may be down, or the queue full. The next round sends again, and
+            // the peers' failure detectors handle a lasting outage.
             Err(error) => tracing::debug!(%to, %error, "gossip not sent"),
         }
         Ok(())
     }
 
-    /// Cancel safe.
+    /// Receives the next message with a valid HMAC tag. Cancel safe.
     async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
         loop {
             let (length, from) = match self.socket.recv_from(&mut self.buffer).await {
                 Ok(received) => received,
-                Err(error) if is_passing(&error) => continue,
+                Err(error) if is_transient_error(&error) => continue,
                 Err(error) => return Err(error.into()),
             };
-            let message = self.key.open(&self.buffer[..length]);
+            let message = self.key.verify_datagram(&self.buffer[..length]);
             let message = message.map(|mut bytes| ChitchatMessage::deserialize(&mut bytes));
             match message {
                 Some(Ok(message)) => {
-                    Counters::count(&self.counters.received);
+                    GossipCounters::increment(&self.counters.received);
                     if matches!(
                         message,
                         ChitchatMessage::SynAck { .. } | ChitchatMessage::Ack { .. }
                     ) {
-                        self.answers.note(from);
+                        self.reply_times.record_reply(from);
                     }
                     return Ok((from, message));
                 }
-                Some(Err(_)) | None => Counters::count(&self.counters.rejected),
+                Some(Err(_)) | None => GossipCounters::increment(&self.counters.rejected),
             }
         }
     }
 }
 
-/// Whether it says something of an earlier datagram, or of the moment, rather than of the
-/// socket.
-fn is_passing(error: &io::Error) -> bool {
+/// Checks whether a receive error is transient or refers to an earlier datagram, so that the socket
+/// is still usable.
+fn is_transient_error(error: &io::Error) -> bool {
     let no_buffers = error.raw_os_error() == Some(nix::errno::Errno::ENOBUFS as i32);
     no_buffers
         || matches!(

@@ -1,4 +1,4 @@
-//! A small HTTP server: what clients may take of memory and of time is bounded.
+//! A minimal HTTP server that limits the number of clients and the duration of each connection.
 
 use std::{convert::Infallible, future::Future, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -17,59 +17,65 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// Clients served at a time; further ones wait.
+/// Maximum number of clients served concurrently. Further clients wait.
 const MAX_CLIENTS: usize = 32;
-/// How long a client may take to ask, and to take its answer.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// After an accept that failed.
-const PAUSE: Duration = Duration::from_millis(100);
+/// Maximum duration of a connection, including reading the request and sending the response.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Delay before retrying after `accept` has failed.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Answers whoever comes, without end. `what` is for messages.
-pub(crate) async fn serve<F>(
+/// Accepts connections forever and passes each request to `handler`. `server_name` is used in log
+/// messages.
+pub(crate) async fn serve_http<F>(
     listener: TcpListener,
-    what: &'static str,
-    answer: impl Fn(Request<Incoming>) -> F + Clone + Send + Sync + 'static,
+    server_name: &'static str,
+    handler: impl Fn(Request<Incoming>) -> F + Clone + Send + Sync + 'static,
 ) where
     F: Future<Output = Response<String>> + Send,
 {
-    let places = Arc::new(Semaphore::new(MAX_CLIENTS));
-    while let Ok(place) = Arc::clone(&places).acquire_owned().await {
+    let permits = Arc::new(Semaphore::new(MAX_CLIENTS));
+    while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
         match listener.accept().await {
             Ok((stream, _)) => {
-                let answer = answer.clone();
+                let handler = handler.clone();
                 tokio::spawn(async move {
-                    // A client that is slow or goes away is no concern of ours.
-                    let _ = timeout(PATIENCE, one(stream, answer)).await;
-                    drop(place);
+                    // Ignore errors from clients that are slow or disconnect.
+                    let _ = timeout(CLIENT_TIMEOUT, serve_connection(stream, handler)).await;
+                    drop(permit);
                 });
             }
             Err(error) => {
-                tracing::warn!("{what}: {error}");
-                sleep(PAUSE).await;
+                tracing::warn!("{server_name}: {error}");
+                sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
 }
 
-/// Serves one connection.
-async fn one<F>(stream: TcpStream, answer: impl Fn(Request<Incoming>) -> F) -> hyper::Result<()>
+/// Serves HTTP/1 requests on one connection.
+async fn serve_connection<F>(
+    stream: TcpStream,
+    handler: impl Fn(Request<Incoming>) -> F,
+) -> hyper::Result<()>
 where
     F: Future<Output = Response<String>>,
 {
-    let answer = service_fn(|request| {
-        let answer = answer(request);
-        async move { Ok::<_, Infallible>(answer.await) }
+    let service = service_fn(|request| {
+        let response = handler(request);
+        async move { Ok::<_, Infallible>(response.await) }
     });
     let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(PATIENCE);
-    http.serve_connection(TokioIo::new(stream), answer).await
+    http.timer(TokioTimer::new())
+        .header_read_timeout(CLIENT_TIMEOUT);
+    http.serve_connection(TokioIo::new(stream), service).await
 }
 
-/// Opens the socket that a flag names.
+/// Binds a TCP listener to `address`. The error message names `flag`, the command-line flag that
+/// set the address.
 ///
 /// # Errors
-/// Where the address is none of this host's, or is taken.
-pub(crate) async fn listen(flag: &str, address: SocketAddr) -> anyhow::Result<TcpListener> {
+/// Fails if the address is not local or is in use.
+pub(crate) async fn bind_listener(flag: &str, address: SocketAddr) -> anyhow::Result<TcpListener> {
     TcpListener::bind(address).await.map_err(|error| {
         anyhow::anyhow!(
             "{flag} {address}: {error}; give an address of this host and a port that no other \
@@ -78,26 +84,27 @@ pub(crate) async fn listen(flag: &str, address: SocketAddr) -> anyhow::Result<Tc
     })
 }
 
-/// An answer for programs, which no browser takes for anything else.
-pub(crate) fn json(status: StatusCode, value: &Value) -> Response<String> {
-    let mut answer = plain(status, &format!("{value}\n"));
-    let headers = answer.headers_mut();
+/// Builds a JSON response, with `nosniff` so that browsers do not interpret it as another content
+/// type.
+pub(crate) fn json_response(status: StatusCode, value: &Value) -> Response<String> {
+    let mut response = text_response(status, &format!("{value}\n"));
+    let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    answer
+    response
 }
 
-/// The answer to a method that is none of these.
-pub(crate) fn not_allowed(allowed: &'static str) -> Response<String> {
-    let mut answer = plain(StatusCode::METHOD_NOT_ALLOWED, "GET it\n");
+/// Builds a 405 Method Not Allowed response that lists the `allowed` methods.
+pub(crate) fn method_not_allowed(allowed: &'static str) -> Response<String> {
+    let mut response = text_response(StatusCode::METHOD_NOT_ALLOWED, "use GET\n");
     let allowed = HeaderValue::from_static(allowed);
-    answer.headers_mut().insert(ALLOW, allowed);
-    answer
+    response.headers_mut().insert(ALLOW, allowed);
+    response
 }
 
-/// An answer of some text.
-pub(crate) fn plain(status: StatusCode, text: &str) -> Response<String> {
-    let mut answer = Response::new(text.to_owned());
-    *answer.status_mut() = status;
-    answer
+/// Builds a response with the given status and a plain-text body.
+pub(crate) fn text_response(status: StatusCode, text: &str) -> Response<String> {
+    let mut response = Response::new(text.to_owned());
+    *response.status_mut() = status;
+    response
 }

@@ -1,11 +1,12 @@
-//! Writes `tests/fuzz/seeds`: inputs that mean something, for fuzzing to begin with.
+//! Generates the seed corpus in `fuzz/seeds`: well-formed inputs from which the fuzzer starts.
 //!
-//! Checksums are left out; the target `packet` puts them in where its first byte says so.
+//! The seed packets have no valid checksums. The `packet` target computes them if a flag in the
+//! first input byte requests it.
 
 use std::{fs, io, path::Path};
 
-/// The TTL is to be counted down, the checksums are to be made right.
-const HOP_AND_REPAIR: u8 = 3;
+/// Flags for the first input byte: decrement the TTL, and fix the checksums before the run.
+const DECREMENT_TTL_AND_FIX_CHECKSUMS: u8 = 3;
 const TCP: u8 = 6;
 const UDP: u8 = 17;
 const SCTP: u8 = 132;
@@ -14,148 +15,213 @@ const ICMPV6: u8 = 58;
 
 fn main() -> io::Result<()> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("seeds");
-    for (name, frame) in packets() {
-        write(&root, "packet", name, &[prefix(), frame].concat())?;
+    for (name, frame) in seed_frames() {
+        write_seed(&root, "packet", name, &[input_header(), frame].concat())?;
     }
-    for (name, line) in lines() {
-        write(&root, "control", name, format!("{line}\n").as_bytes())?;
+    for (name, line) in seed_control_messages() {
+        write_seed(&root, "control", name, format!("{line}\n").as_bytes())?;
     }
     Ok(())
 }
 
-fn write(root: &Path, target: &str, name: &str, bytes: &[u8]) -> io::Result<()> {
+fn write_seed(root: &Path, target: &str, name: &str, bytes: &[u8]) -> io::Result<()> {
     let dir = root.join(target);
     fs::create_dir_all(&dir)?;
     fs::write(dir.join(name), bytes)
 }
 
-/// Where to rewrite to: as IPv4 from 192.168.56.101 to 10.244.1.2.
-fn prefix() -> Vec<u8> {
-    let mut prefix = vec![HOP_AND_REPAIR];
-    prefix.extend([192, 168, 56, 101, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1]);
-    prefix.extend([10, 244, 1, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2]);
-    prefix.extend([0xee, 0x48, 0x0b, 0xb8]);
-    prefix
+/// Returns the bytes that precede the frame in a `packet` input: the flags, and the addresses and
+/// ports to rewrite to. For IPv4 the new source is 192.168.56.101 and the new destination
+/// 10.244.1.2.
+fn input_header() -> Vec<u8> {
+    let mut header = vec![DECREMENT_TTL_AND_FIX_CHECKSUMS];
+    header.extend([192, 168, 56, 101, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1]);
+    header.extend([10, 244, 1, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2]);
+    header.extend([0xee, 0x48, 0x0b, 0xb8]);
+    header
 }
 
-fn packets() -> Vec<(&'static str, Vec<u8>)> {
-    let syn = tcp(0x02, b"");
-    let query = udp(1, b"query");
-    let unsummed = udp(0, b"odd");
+fn seed_frames() -> Vec<(&'static str, Vec<u8>)> {
+    let syn = tcp_segment(0x02, b"");
+    let query = udp_datagram(1, b"query");
+    let without_checksum = udp_datagram(0, b"odd");
     let padding: &[u8] = &[0; 8];
-    let (quote4, quote6) = (ipv4(UDP, &[], 0, &query), ipv6(TCP, &syn));
+    let (quote4, quote6) = (ipv4_packet(UDP, &[], 0, &query), ipv6_packet(TCP, &syn));
     let hop_by_hop = [
         &[60, 0, 1, 4, 0, 0, 0, 0, TCP, 0, 1, 4, 0, 0, 0, 0],
         &syn[..],
     ]
     .concat();
-    let first = [&[UDP, 0, 0, 1, 0, 0, 0, 7], &query[..]].concat();
-    let later = [&[UDP, 0, 0, 8, 0, 0, 0, 7], padding].concat();
+    let first_fragment = [&[UDP, 0, 0, 1, 0, 0, 0, 7], &query[..]].concat();
+    let later_fragment = [&[UDP, 0, 0, 8, 0, 0, 0, 7], padding].concat();
     vec![
-        ("syn-v4", eth4(ipv4(TCP, &[], 0x4000, &syn))),
-        ("data-v4", eth4(ipv4(TCP, &[], 0x4000, &tcp(0x18, b"data")))),
-        ("fin-v4", eth4(ipv4(TCP, &[], 0, &tcp(0x11, b"")))),
-        ("reset-v4", eth4(ipv4(TCP, &[], 0, &tcp(0x04, b"")))),
-        ("options-v4", eth4(ipv4(TCP, &[1; 8], 0, &syn))),
+        ("syn-v4", ethernet_v4(ipv4_packet(TCP, &[], 0x4000, &syn))),
+        (
+            "data-v4",
+            ethernet_v4(ipv4_packet(TCP, &[], 0x4000, &tcp_segment(0x18, b"data"))),
+        ),
+        (
+            "fin-v4",
+            ethernet_v4(ipv4_packet(TCP, &[], 0, &tcp_segment(0x11, b""))),
+        ),
+        (
+            "reset-v4",
+            ethernet_v4(ipv4_packet(TCP, &[], 0, &tcp_segment(0x04, b""))),
+        ),
+        (
+            "options-v4",
+            ethernet_v4(ipv4_packet(TCP, &[1; 8], 0, &syn)),
+        ),
         (
             "padded-v4",
-            [&eth4(ipv4(TCP, &[], 0, &syn)), padding].concat(),
+            [&ethernet_v4(ipv4_packet(TCP, &[], 0, &syn)), padding].concat(),
         ),
-        ("udp-v4", eth4(ipv4(UDP, &[], 0, &query))),
-        ("udp-unsummed-v4", eth4(ipv4(UDP, &[], 0, &unsummed))),
-        ("sctp-v4", eth4(ipv4(SCTP, &[], 0, &sctp()))),
-        ("first-v4", eth4(ipv4(UDP, &[], 0x2000, &query))),
-        ("later-v4", eth4(ipv4(UDP, &[], 0x0001, padding))),
+        ("udp-v4", ethernet_v4(ipv4_packet(UDP, &[], 0, &query))),
+        (
+            "udp-unsummed-v4",
+            ethernet_v4(ipv4_packet(UDP, &[], 0, &without_checksum)),
+        ),
+        (
+            "sctp-v4",
+            ethernet_v4(ipv4_packet(SCTP, &[], 0, &sctp_packet())),
+        ),
+        (
+            "first-v4",
+            ethernet_v4(ipv4_packet(UDP, &[], 0x2000, &query)),
+        ),
+        (
+            "later-v4",
+            ethernet_v4(ipv4_packet(UDP, &[], 0x0001, padding)),
+        ),
         (
             "tagged-v4",
-            eth(&[0x81, 0, 0, 7, 8, 0], &ipv4(TCP, &[], 0, &syn)),
+            ethernet_frame(&[0x81, 0, 0, 7, 8, 0], &ipv4_packet(TCP, &[], 0, &syn)),
         ),
         (
             "twice-tagged-v6",
-            eth(
+            ethernet_frame(
                 &[0x88, 0xa8, 0, 7, 0x81, 0, 0, 9, 0x86, 0xdd],
-                &ipv6(UDP, &query),
+                &ipv6_packet(UDP, &query),
             ),
         ),
-        ("ping-v4", eth4(ipv4(ICMP, &[], 0, &icmp(8, 0, b"ping")))),
-        ("too-big-v4", eth4(ipv4(ICMP, &[], 0, &icmp(3, 4, &quote4)))),
+        (
+            "ping-v4",
+            ethernet_v4(ipv4_packet(ICMP, &[], 0, &icmp_message(8, 0, b"ping"))),
+        ),
+        (
+            "too-big-v4",
+            ethernet_v4(ipv4_packet(ICMP, &[], 0, &icmp_message(3, 4, &quote4))),
+        ),
         (
             "expired-v4",
-            eth4(ipv4(ICMP, &[], 0, &icmp(11, 0, &quote4[..28]))),
+            ethernet_v4(ipv4_packet(
+                ICMP,
+                &[],
+                0,
+                &icmp_message(11, 0, &quote4[..28]),
+            )),
         ),
-        ("syn-v6", eth6(ipv6(TCP, &syn))),
-        ("udp-v6", eth6(ipv6(UDP, &query))),
-        ("extensions-v6", eth6(ipv6(0, &hop_by_hop))),
-        ("first-v6", eth6(ipv6(44, &first))),
-        ("later-v6", eth6(ipv6(44, &later))),
-        ("ping-v6", eth6(ipv6(ICMPV6, &icmp(128, 0, b"ping")))),
-        ("too-big-v6", eth6(ipv6(ICMPV6, &icmp(2, 0, &quote6)))),
-        ("neighbour-v6", eth6(ipv6(ICMPV6, &icmp(135, 0, &[0; 16])))),
-        ("solicitation", eth6(solicitation())),
-        ("arp", eth(&[8, 6], &[0; 28])),
-        ("arp-request", eth(&[8, 6], &arp_request())),
+        ("syn-v6", ethernet_v6(ipv6_packet(TCP, &syn))),
+        ("udp-v6", ethernet_v6(ipv6_packet(UDP, &query))),
+        ("extensions-v6", ethernet_v6(ipv6_packet(0, &hop_by_hop))),
+        ("first-v6", ethernet_v6(ipv6_packet(44, &first_fragment))),
+        ("later-v6", ethernet_v6(ipv6_packet(44, &later_fragment))),
+        (
+            "ping-v6",
+            ethernet_v6(ipv6_packet(ICMPV6, &icmp_message(128, 0, b"ping"))),
+        ),
+        (
+            "too-big-v6",
+            ethernet_v6(ipv6_packet(ICMPV6, &icmp_message(2, 0, &quote6))),
+        ),
+        (
+            "neighbour-v6",
+            ethernet_v6(ipv6_packet(ICMPV6, &icmp_message(135, 0, &[0; 16]))),
+        ),
+        ("solicitation", ethernet_v6(neighbour_solicitation())),
+        ("arp", ethernet_frame(&[8, 6], &[0; 28])),
+        ("arp-request", ethernet_frame(&[8, 6], &arp_request())),
     ]
 }
 
-fn eth4(packet: Vec<u8>) -> Vec<u8> {
-    eth(&[0x08, 0x00], &packet)
+fn ethernet_v4(packet: Vec<u8>) -> Vec<u8> {
+    ethernet_frame(&[0x08, 0x00], &packet)
 }
 
-fn eth6(packet: Vec<u8>) -> Vec<u8> {
-    eth(&[0x86, 0xdd], &packet)
+fn ethernet_v6(packet: Vec<u8>) -> Vec<u8> {
+    ethernet_frame(&[0x86, 0xdd], &packet)
 }
 
-/// `tail` is what follows the addresses: tags and EtherType.
-fn eth(tail: &[u8], packet: &[u8]) -> Vec<u8> {
-    [&[2, 0, 0, 0, 0, 0x65, 2, 0, 0, 0, 0, 1], tail, packet].concat()
+/// Builds an Ethernet frame. `tags_and_ethertype` follows the two MAC addresses.
+fn ethernet_frame(tags_and_ethertype: &[u8], packet: &[u8]) -> Vec<u8> {
+    [
+        &[2, 0, 0, 0, 0, 0x65, 2, 0, 0, 0, 0, 1],
+        tags_and_ethertype,
+        packet,
+    ]
+    .concat()
 }
 
-fn ipv4(protocol: u8, options: &[u8], fragment: u16, payload: &[u8]) -> Vec<u8> {
-    let words = 5 + options.len() as u8 / 4;
-    let [high, low] = ((usize::from(words) * 4 + payload.len()) as u16).to_be_bytes();
-    let [a, b] = fragment.to_be_bytes();
-    let mut packet = vec![0x40 | words, 0, high, low, 0, 1, a, b, 64, protocol, 0, 0];
+fn ipv4_packet(protocol: u8, options: &[u8], fragment: u16, payload: &[u8]) -> Vec<u8> {
+    let header_words = 5 + options.len() as u8 / 4;
+    let [high, low] = ((usize::from(header_words) * 4 + payload.len()) as u16).to_be_bytes();
+    let [fragment_high, fragment_low] = fragment.to_be_bytes();
+    let mut packet = vec![
+        0x40 | header_words,
+        0,
+        high,
+        low,
+        0,
+        1,
+        fragment_high,
+        fragment_low,
+        64,
+        protocol,
+        0,
+        0,
+    ];
     packet.extend([192, 168, 56, 1, 192, 168, 56, 11]);
     packet.extend(options);
     packet.extend(payload);
     packet
 }
 
-fn ipv6(next: u8, payload: &[u8]) -> Vec<u8> {
+fn ipv6_packet(next_header: u8, payload: &[u8]) -> Vec<u8> {
     let [high, low] = (payload.len() as u16).to_be_bytes();
-    let mut packet = vec![0x60, 0, 0, 0, high, low, next, 64];
+    let mut packet = vec![0x60, 0, 0, 0, high, low, next_header, 64];
     packet.extend([0xfd, 0, 0, 0x56, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1]);
     packet.extend([0xfd, 0, 0, 0x56, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 11]);
     packet.extend(payload);
     packet
 }
 
-fn tcp(flags: u8, payload: &[u8]) -> Vec<u8> {
+fn tcp_segment(flags: u8, payload: &[u8]) -> Vec<u8> {
     let mut segment = vec![0x9c, 0x40, 0, 80, 1, 2, 3, 4, 10, 11, 12, 13];
     segment.extend([0x50, flags, 0xfa, 0xf0, 0, 0, 0, 0]);
     segment.extend(payload);
     segment
 }
 
-/// `checksum` 0 is none.
-fn udp(checksum: u8, payload: &[u8]) -> Vec<u8> {
+/// Builds a UDP datagram. A `checksum` of 0 means that the datagram has no checksum.
+fn udp_datagram(checksum: u8, payload: &[u8]) -> Vec<u8> {
     let mut datagram = vec![0x9c, 0x40, 0, 53, 0, 8 + payload.len() as u8, 0, checksum];
     datagram.extend(payload);
     datagram
 }
 
-fn sctp() -> Vec<u8> {
+fn sctp_packet() -> Vec<u8> {
     vec![
         0x9c, 0x40, 0x0b, 0x59, 0, 0, 0, 1, 0xde, 0xad, 0xbe, 0xef, 1, 0, 0, 4,
     ]
 }
 
-/// A neighbour solicitation with a link address; its checksum is the repaired one.
-fn solicitation() -> Vec<u8> {
+/// Builds a neighbour solicitation with a source link-layer address option. The fuzz target fills
+/// in the checksum.
+fn neighbour_solicitation() -> Vec<u8> {
     let vip = [0xfd, 0, 0, 0x56, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 11];
-    let link = [1, 1, 2, 0, 0, 0, 0, 1];
-    let message = [&[135, 0, 0, 0, 0, 0, 0, 0], &vip[..], &link].concat();
-    let mut packet = ipv6(ICMPV6, &message);
+    let source_mac_option = [1, 1, 2, 0, 0, 0, 0, 1];
+    let message = [&[135, 0, 0, 0, 0, 0, 0, 0], &vip[..], &source_mac_option].concat();
+    let mut packet = ipv6_packet(ICMPV6, &message);
     packet[7] = 255;
     packet
 }
@@ -166,12 +232,12 @@ fn arp_request() -> Vec<u8> {
     request
 }
 
-fn icmp(kind: u8, code: u8, rest: &[u8]) -> Vec<u8> {
-    [&[kind, code, 0, 0, 0, 1, 0, 1], rest].concat()
+fn icmp_message(icmp_type: u8, code: u8, body: &[u8]) -> Vec<u8> {
+    [&[icmp_type, code, 0, 0, 0, 1, 0, 1], body].concat()
 }
 
-/// Requests and replies, as they are on the control socket.
-fn lines() -> Vec<(&'static str, &'static str)> {
+/// Returns named requests and replies in the JSON line format of the control socket.
+fn seed_control_messages() -> Vec<(&'static str, &'static str)> {
     vec![
         ("status", r#""status""#),
         ("services", r#""services""#),

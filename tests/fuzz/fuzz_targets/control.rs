@@ -1,4 +1,4 @@
-//! Any bytes at the control socket, from a client to the agent and back.
+//! Fuzzes the control socket protocol: parses arbitrary bytes as a request and as a reply.
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| naru_fuzz::control(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| naru_fuzz::check_control_protocol(bytes));

@@ -1,4 +1,4 @@
-//! Any text as a manifest, through to what the maps would hold.
+//! Fuzzes manifest parsing, address allocation and compilation into BPF map contents.
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| naru_fuzz::manifests(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| naru_fuzz::check_manifest(bytes));

@@ -1,174 +1,202 @@
-//! The checksums in a frame: where they stand, and what they should be.
+//! Locates and verifies the Internet checksums in a frame.
 //!
-//! Data with their checksum add up to a multiple of 65,535. What they are off by is what a
-//! rewriter has to keep: a right checksum stays right, and a broken packet broken.
+//! Data and a correct checksum add up to a multiple of 65,535. A rewrite must preserve the
+//! remainder of that sum, so that a correct checksum stays correct and a corrupt packet stays
+//! corrupt.
 
 use std::{iter, ops::Range};
 
 use lb_common::{Family, Protocol};
 
 use crate::{
-    packet::headers::{Fragment, Headers, Payload},
-    wire::{checksum, get16, put16, sum},
+    packet::headers::{FragmentKind, Headers, PayloadKind},
+    wire::{checksum, read_be16, sum, write_be16},
 };
 
 const MODULUS: u32 = 0xffff;
 
-/// A checksum in a frame.
-pub(crate) struct Sum {
-    /// Where it stands.
-    pub(crate) field: usize,
-    /// What it covers, itself included.
-    covered: Vec<Range<usize>>,
-    /// What it covers beside that: protocol and length of a pseudo-header.
-    constant: u32,
-    /// UDP's: 0 is none.
-    optional: bool,
+/// The location of one checksum in a frame, and the data that it covers.
+pub(crate) struct ChecksumField {
+    /// Offset of the checksum field from the start of the frame.
+    pub(crate) offset: usize,
+    /// Byte ranges of the frame that the checksum covers, including the checksum field.
+    covered_ranges: Vec<Range<usize>>,
+    /// Sum of the pseudo-header's protocol and length, or 0 if they are not covered.
+    pseudo_header_sum: u32,
+    /// Whether a value of 0 means that the packet has no checksum, as in UDP.
+    is_optional: bool,
 }
 
-impl Sum {
-    /// Whether the packet has this checksum.
-    pub(crate) fn is_there(&self, bytes: &[u8]) -> bool {
-        !self.optional || get16(bytes, self.field) != 0
+impl ChecksumField {
+    /// Returns `false` if the checksum is optional and the packet omits it.
+    pub(crate) fn is_present(&self, bytes: &[u8]) -> bool {
+        !self.is_optional || read_be16(bytes, self.offset) != 0
     }
 
-    /// By how much it is wrong; 0 where it is right.
-    pub(crate) fn error(&self, bytes: &[u8]) -> u32 {
-        let data: u32 = self.covered.iter().map(|at| sum(&bytes[at.clone()])).sum();
-        (self.constant + data) % MODULUS
+    /// Returns the sum of the covered data modulo 65,535, which is 0 if the checksum is correct.
+    pub(crate) fn remainder(&self, bytes: &[u8]) -> u32 {
+        let data_sum: u32 = self
+            .covered_ranges
+            .iter()
+            .map(|range| sum(&bytes[range.clone()]))
+            .sum();
+        (self.pseudo_header_sum + data_sum) % MODULUS
     }
 
-    /// Makes it right.
-    fn repair(&self, bytes: &mut [u8]) {
-        if !self.is_there(bytes) {
+    /// Writes the correct checksum into `bytes`, unless the packet omits this checksum.
+    fn write_correct_value(&self, bytes: &mut [u8]) {
+        if !self.is_present(bytes) {
             return;
         }
-        put16(bytes, self.field, 0);
-        let right = match checksum(self.error(bytes)) {
-            0 if self.optional => 0xffff,
-            right => right,
+        write_be16(bytes, self.offset, 0);
+        let correct = match checksum(self.remainder(bytes)) {
+            0 if self.is_optional => 0xffff,
+            correct => correct,
         };
-        put16(bytes, self.field, right);
+        write_be16(bytes, self.offset, correct);
     }
 
-    fn blank(&self, bytes: &mut [u8]) {
-        put16(bytes, self.field, 0);
+    fn set_to_zero(&self, bytes: &mut [u8]) {
+        write_be16(bytes, self.offset, 0);
     }
 }
 
-/// The checksums of a frame with these headers, those within what another covers first.
-pub(crate) fn all(bytes: &[u8], headers: &Headers) -> Vec<Sum> {
-    let (l3, l4, end) = (headers.l3(), headers.l4(), headers.end());
+/// Returns all checksum fields of a frame. A checksum comes before any other checksum that covers
+/// it.
+pub(crate) fn find_checksums(bytes: &[u8], headers: &Headers) -> Vec<ChecksumField> {
+    let (l3, l4, end) = (
+        headers.l3_offset(),
+        headers.l4_offset(),
+        headers.end_offset(),
+    );
     let family = headers.tuple.family();
-    let mut sums = Vec::new();
-    if headers.payload == Payload::Error {
-        quoted(headers, &mut sums);
+    let mut checksums = Vec::new();
+    if headers.payload == PayloadKind::IcmpError {
+        add_quoted_packet_checksums(headers, &mut checksums);
     }
-    let (offset, optional) = match headers.payload {
-        Payload::Ports if headers.fragment == Fragment::Later => (None, false),
-        Payload::Ports => place(headers.tuple.protocol),
-        Payload::Echo | Payload::Error => (Some(2), false),
+    let (offset, is_optional) = match headers.payload {
+        PayloadKind::Ports if headers.fragment == FragmentKind::Later => (None, false),
+        PayloadKind::Ports => l4_checksum_offset(headers.tuple.protocol),
+        PayloadKind::EchoRequest | PayloadKind::IcmpError => (Some(2), false),
         _ => (None, false),
     };
     if let Some(offset) = offset {
-        // What follows a datagram shorter than its packet is not covered.
-        let len = match optional {
-            true => usize::from(get16(bytes, l4 + 4)).min(end - l4),
+        // The checksum does not cover bytes after the end of a UDP datagram that is shorter than
+        // its IP packet.
+        let len = match is_optional {
+            true => usize::from(read_be16(bytes, l4 + 4)).min(end - l4),
             false => end - l4,
         };
-        let has_pseudo_header = headers.payload == Payload::Ports || family == Family::V6;
-        let pseudo_header = has_pseudo_header.then(|| addresses(l3, family));
-        let constant = u32::from(headers.tuple.protocol) + len as u32;
-        sums.push(Sum {
-            field: l4 + offset,
-            covered: iter::once(l4..l4 + len).chain(pseudo_header).collect(),
-            constant: if has_pseudo_header { constant } else { 0 },
-            optional,
+        let has_pseudo_header = headers.payload == PayloadKind::Ports || family == Family::V6;
+        let pseudo_header = has_pseudo_header.then(|| address_byte_range(l3, family));
+        let protocol_and_len = u32::from(headers.tuple.protocol) + len as u32;
+        checksums.push(ChecksumField {
+            offset: l4 + offset,
+            covered_ranges: iter::once(l4..l4 + len).chain(pseudo_header).collect(),
+            pseudo_header_sum: if has_pseudo_header {
+                protocol_and_len
+            } else {
+                0
+            },
+            is_optional,
         });
     }
     if family == Family::V4 {
-        sums.push(header(l3, l4));
+        checksums.push(ipv4_header_checksum(l3, l4));
     }
-    sums
+    checksums
 }
 
-/// Makes all of them right.
-pub(crate) fn repair(bytes: &mut [u8], sums: &[Sum]) {
-    for sum in sums {
-        sum.repair(bytes);
+/// Writes correct values into all the given checksum fields, in order.
+pub(crate) fn fix_checksums(bytes: &mut [u8], checksums: &[ChecksumField]) {
+    for field in checksums {
+        field.write_correct_value(bytes);
     }
 }
 
-/// Holds what became of a frame against what should have: the bytes of `expected`, but for
-/// checksums, and those off by as much as in `before`.
+/// Asserts that `after` equals `expected` outside the checksum fields, and that each checksum has
+/// the same remainder as in `before`.
 #[track_caller]
-pub(crate) fn compare(before: &[u8], expected: &[u8], after: &[u8], sums: &[Sum]) {
-    let (mut expected, mut rest) = (expected.to_vec(), after.to_vec());
-    for sum in sums {
+pub(crate) fn assert_rewritten_as_expected(
+    before: &[u8],
+    expected: &[u8],
+    after: &[u8],
+    checksums: &[ChecksumField],
+) {
+    let (mut expected, mut actual) = (expected.to_vec(), after.to_vec());
+    for field in checksums {
         assert_eq!(
-            sum.is_there(before),
-            sum.is_there(after),
+            field.is_present(before),
+            field.is_present(after),
             "checksum at {}: {before:02x?} became {after:02x?}",
-            sum.field
+            field.offset
         );
-        if sum.is_there(before) {
+        if field.is_present(before) {
             assert_eq!(
-                sum.error(before),
-                sum.error(after),
-                "error of the checksum at {}: {before:02x?} became {after:02x?}",
-                sum.field
+                field.remainder(before),
+                field.remainder(after),
+                "remainder of the checksum at {}: {before:02x?} became {after:02x?}",
+                field.offset
             );
         }
-        sum.blank(&mut expected);
-        sum.blank(&mut rest);
+        field.set_to_zero(&mut expected);
+        field.set_to_zero(&mut actual);
     }
-    assert_eq!(expected, rest, "bytes beside the checksums");
+    assert_eq!(
+        expected, actual,
+        "the frames differ outside the checksum fields"
+    );
 }
 
-/// Those of a quoted packet. Of its payload not all is there: addresses, ports and the
-/// checksum must keep their sum.
-fn quoted(headers: &Headers, sums: &mut Vec<Sum>) {
-    let (l3, l4) = (headers.quoted_l3(), headers.quoted_l4());
-    let family = headers.quoted.family();
-    let (offset, optional) = place(headers.quoted.protocol);
+/// Adds the checksum fields of the packet quoted in an ICMP error. The quote may be truncated, so
+/// its L4 checksum is only checked against the addresses and ports.
+fn add_quoted_packet_checksums(headers: &Headers, checksums: &mut Vec<ChecksumField>) {
+    let (l3, l4) = (headers.quoted_l3_offset(), headers.quoted_l4_offset());
+    let family = headers.quoted_tuple.family();
+    let (offset, is_optional) = l4_checksum_offset(headers.quoted_tuple.protocol);
     if let Some(offset) = offset
-        && l4 + offset + 2 <= headers.end()
+        && l4 + offset + 2 <= headers.end_offset()
     {
-        let field = l4 + offset;
-        sums.push(Sum {
-            field,
-            covered: vec![addresses(l3, family), l4..l4 + 4, field..field + 2],
-            constant: 0,
-            optional,
+        let field_offset = l4 + offset;
+        checksums.push(ChecksumField {
+            offset: field_offset,
+            covered_ranges: vec![
+                address_byte_range(l3, family),
+                l4..l4 + 4,
+                field_offset..field_offset + 2,
+            ],
+            pseudo_header_sum: 0,
+            is_optional,
         });
     }
     if family == Family::V4 {
-        sums.push(header(l3, l4));
+        checksums.push(ipv4_header_checksum(l3, l4));
     }
 }
 
-fn header(l3: usize, l4: usize) -> Sum {
-    Sum {
-        field: l3 + 10,
-        covered: vec![l3..l4; 1],
-        constant: 0,
-        optional: false,
+fn ipv4_header_checksum(l3: usize, l4: usize) -> ChecksumField {
+    ChecksumField {
+        offset: l3 + 10,
+        covered_ranges: vec![l3..l4; 1],
+        pseudo_header_sum: 0,
+        is_optional: false,
     }
 }
 
-fn addresses(l3: usize, family: Family) -> Range<usize> {
+fn address_byte_range(l3: usize, family: Family) -> Range<usize> {
     match family {
         Family::V4 => l3 + 12..l3 + 20,
         Family::V6 => l3 + 8..l3 + 40,
     }
 }
 
-/// Where a transport header has its checksum, and whether it may be left out.
-fn place(protocol: u8) -> (Option<usize>, bool) {
+/// Returns the offset of the checksum in the L4 header of `protocol`, and whether the checksum is
+/// optional.
+fn l4_checksum_offset(protocol: u8) -> (Option<usize>, bool) {
     match Protocol::from_number(protocol) {
         Some(Protocol::Tcp) => (Some(16), false),
         Some(Protocol::Udp) => (Some(6), true),
-        // SCTP's covers neither addresses nor anything else that changes.
+        // The SCTP checksum covers neither the addresses nor any other rewritten field.
         Some(Protocol::Sctp) | None => (None, false),
     }
 }

@@ -1,61 +1,69 @@
-//! Any bytes at the control socket, from a client to the agent and back.
+//! Checks the server and the client of the agent's control socket on arbitrary bytes.
 
 use std::{cell::RefCell, future::Future};
 
-use naru::control::{MAX_REQUEST, Reply, Request, client, server};
+use naru::control::{MAX_REQUEST_BYTES, Reply, Request, client, server};
 use tokio::{
     runtime::{Builder, Runtime},
     sync::mpsc,
 };
 
-/// What the agent says to every request here.
-const ANSWER: &str = "understood";
+/// Text of the reply that the mock agent sends to every valid request.
+const MOCK_REPLY: &str = "understood";
 
-/// Sends the bytes to the agent as a request, and reads them as its reply.
-pub fn check(bytes: &[u8]) {
-    wait(asked(bytes));
-    if let Ok(reply) = client::read(bytes) {
-        // What is read can be written, and is then the same.
+/// Feeds `bytes` to the control server as a request, and to the control client as a reply.
+pub fn check_control_protocol(bytes: &[u8]) {
+    block_on(check_server(bytes));
+    if let Ok(reply) = client::read_reply(bytes) {
+        // A parsed reply must survive a serialization round trip unchanged.
         let line = serde_json::to_vec(&reply).unwrap_or_default();
-        let again = client::read(&line[..]).and_then(|again| Ok(serde_json::to_vec(&again)?));
-        assert_eq!(again.unwrap_or_default(), line);
+        let round_trip =
+            client::read_reply(&line[..]).and_then(|reparsed| Ok(serde_json::to_vec(&reparsed)?));
+        assert_eq!(round_trip.unwrap_or_default(), line);
     }
 }
 
-/// The agent answers with one line, and asks the rest of itself only what it understood.
-async fn asked(bytes: &[u8]) {
-    let (calls, mut requests) = mpsc::channel::<server::Call>(1);
-    let mut answer = Vec::new();
+/// Checks that the control server replies with exactly one line, and passes only valid requests on
+/// to the agent.
+async fn check_server(bytes: &[u8]) {
+    let (request_sender, mut requests) = mpsc::channel::<server::PendingRequest>(1);
+    let mut response = Vec::new();
     let agent = async {
         let (request, reply) = requests.recv().await?;
-        let _ = reply.send(Reply::Failed(ANSWER.into()));
+        let _ = reply.send(Reply::Failed(MOCK_REPLY.into()));
         Some(request)
     };
-    let (served, request) = tokio::join!(server::serve(bytes, &mut answer, calls), agent);
-    if served.is_err() {
-        // Only text is answered at all.
-        assert!(answer.is_empty() && request.is_none());
+    let (result, request) = tokio::join!(
+        server::serve_client(bytes, &mut response, request_sender),
+        agent
+    );
+    if result.is_err() {
+        // The server does not reply to input that is not UTF-8.
+        assert!(response.is_empty() && request.is_none());
         return;
     }
     assert_eq!(
-        answer.iter().position(|&byte| byte == b'\n'),
-        Some(answer.len() - 1)
+        response.iter().position(|&byte| byte == b'\n'),
+        Some(response.len() - 1)
     );
-    let Ok(Reply::Failed(reason)) = client::read(&answer[..]) else {
-        panic!("the answer to {bytes:?} is {answer:?}");
+    let Ok(Reply::Failed(reason)) = client::read_reply(&response[..]) else {
+        panic!("the response to {bytes:?} is {response:?}");
     };
-    assert_eq!(reason == ANSWER, request.is_some());
-    assert_eq!(request.is_some(), is_request(bytes));
+    assert_eq!(reason == MOCK_REPLY, request.is_some());
+    assert_eq!(request.is_some(), is_valid_request(bytes));
 }
 
-/// Whether the first line is a request.
-fn is_request(bytes: &[u8]) -> bool {
-    let read = &bytes[..bytes.len().min(MAX_REQUEST as usize)];
-    let line = read.split(|&byte| byte == b'\n').next().unwrap_or_default();
+/// Returns whether the first line of `bytes` parses as a control request.
+fn is_valid_request(bytes: &[u8]) -> bool {
+    let truncated = &bytes[..bytes.len().min(MAX_REQUEST_BYTES as usize)];
+    let line = truncated
+        .split(|&byte| byte == b'\n')
+        .next()
+        .unwrap_or_default();
     serde_json::from_slice::<Request>(line).is_ok()
 }
 
-fn wait<T>(future: impl Future<Output = T>) -> T {
+fn block_on<T>(future: impl Future<Output = T>) -> T {
     thread_local! {
         static RUNTIME: RefCell<Option<Runtime>> = const { RefCell::new(None) };
     }

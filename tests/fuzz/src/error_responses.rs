@@ -1,4 +1,4 @@
-//! What must hold of answers to packets that cannot go on.
+//! Checks the TCP RSTs and ICMP errors that the eBPF program sends for packets it cannot forward.
 
 use std::net::IpAddr;
 
@@ -6,92 +6,121 @@ use etherparse::{TcpHeader, TransportSlice};
 use lb_common::{Family, flow::tcp_flag};
 
 use crate::{
-    packet::headers::{Fragment, Headers},
-    reference_parser::Packet,
-    wire::{get16, get32},
+    packet::headers::{FragmentKind, Headers},
+    reference_parser::ReferencePacket,
+    wire::{read_be16, read_be32},
 };
 
-/// Longest network header that an ICMP error quotes.
-const MAX_QUOTED: usize = 128;
-/// Longest ICMPv6 error (RFC 4443 section 2.4).
-const MAX_ERROR_V6: usize = 1280;
+/// Maximum length of an IP header, in bytes, that the program quotes in an ICMP error.
+const MAX_QUOTED_IP_HEADER_LEN: usize = 128;
+/// Maximum length of an ICMPv6 error packet, in bytes (RFC 4443 section 2.4).
+const MAX_ICMPV6_ERROR_LEN: usize = 1280;
 
-/// Whether a packet must be left without an answer.
-pub(crate) fn must_not_be(headers: &Headers) -> bool {
-    let nobody = match headers.tuple.src.to_ip() {
+/// Returns whether the program must not respond to a packet: its source is not a single host, it is
+/// a non-first fragment or an RST, or its IP header is too long to quote.
+pub(crate) fn must_suppress_response(headers: &Headers) -> bool {
+    let has_invalid_source = match headers.tuple.src.to_ip() {
         IpAddr::V4(ip) => {
             let [first, ..] = ip.octets();
             first == 0 || first == 127 || first >= 224
         }
-        // Nothing of ::/96 is anyone's: unspecified, loopback, once IPv4-compatible.
+        // No host has an address in ::/96: unspecified, loopback and the deprecated IPv4-compatible
+        // range.
         IpAddr::V6(ip) => ip.is_multicast() || ip.octets()[..12] == [0; 12],
     };
-    nobody
-        || headers.fragment == Fragment::Later
+    has_invalid_source
+        || headers.fragment == FragmentKind::Later
         || headers.tcp_flags & tcp_flag::RST != 0
-        || headers.l4() - headers.l3() > MAX_QUOTED
+        || headers.l4_offset() - headers.l3_offset() > MAX_QUOTED_IP_HEADER_LEN
 }
 
-/// Holds an answer to a TCP segment against RFC 9293 section 3.10.7.1.
-pub(crate) fn reset(asked: &[u8], headers: &Headers, answer: &[u8]) {
-    let Some(TransportSlice::Tcp(tcp)) = common(asked, headers, answer).transport else {
-        panic!("no TCP in {answer:02x?}");
+/// Asserts that `response` is the RST that RFC 9293 section 3.10.7.1 requires for `request`.
+pub(crate) fn assert_valid_tcp_reset(request: &[u8], headers: &Headers, response: &[u8]) {
+    let Some(TransportSlice::Tcp(tcp)) =
+        assert_returns_to_sender(request, headers, response).transport
+    else {
+        panic!("no TCP in {response:02x?}");
     };
-    assert_eq!(answer.len(), headers.l3() + header_len(headers) + 20);
-    let l4 = headers.l4();
-    let (seq, ack) = (get32(asked, l4 + 4), get32(asked, l4 + 8));
-    let payload = headers.end() - l4 - usize::from(headers.transport_len);
-    let flag = |flag| u32::from(headers.tcp_flags & flag != 0);
-    let occupied = payload as u32 + flag(tcp_flag::SYN) + flag(tcp_flag::FIN);
-    let mut expected = TcpHeader::new(get16(asked, l4 + 2), get16(asked, l4), 0, 0);
+    assert_eq!(
+        response.len(),
+        headers.l3_offset() + ip_header_len(headers) + 20
+    );
+    let l4 = headers.l4_offset();
+    let (seq, ack) = (read_be32(request, l4 + 4), read_be32(request, l4 + 8));
+    let payload_len = headers.end_offset() - l4 - usize::from(headers.l4_header_len);
+    let count_flag = |flag| u32::from(headers.tcp_flags & flag != 0);
+    let sequence_len = payload_len as u32 + count_flag(tcp_flag::SYN) + count_flag(tcp_flag::FIN);
+    let mut expected = TcpHeader::new(read_be16(request, l4 + 2), read_be16(request, l4), 0, 0);
     expected.rst = true;
     if headers.tcp_flags & tcp_flag::ACK != 0 {
         expected.sequence_number = ack;
     } else {
         expected.ack = true;
-        expected.acknowledgment_number = seq.wrapping_add(occupied);
+        expected.acknowledgment_number = seq.wrapping_add(sequence_len);
     }
     expected.checksum = tcp.checksum();
     assert_eq!(tcp.to_header(), expected);
 }
 
-/// Holds an ICMP error of this type and code against RFC 792 and RFC 4443; `word` follows
-/// its checksum.
-pub(crate) fn error(asked: &[u8], headers: &Headers, answer: &[u8], kind_code: [u8; 2], word: u32) {
-    common(asked, headers, answer);
-    let l3 = headers.l3();
-    let l4 = l3 + header_len(headers);
-    assert_eq!(answer[l4..l4 + 2], kind_code);
-    assert_eq!(get32(answer, l4 + 4), word);
-    let quote = &answer[l4 + 8..];
-    let least = headers.l4() - l3 + 8;
-    assert!(quote.len() >= least, "{} bytes are quoted", quote.len());
-    assert!(asked[l3..headers.end()].starts_with(quote), "{quote:02x?}");
+/// Asserts that `response` is a valid ICMP error (RFC 792, RFC 4443) about `request`, with the
+/// given type and code. `rest_of_header` is the expected 32-bit field after the checksum.
+pub(crate) fn assert_valid_icmp_error(
+    request: &[u8],
+    headers: &Headers,
+    response: &[u8],
+    type_and_code: [u8; 2],
+    rest_of_header: u32,
+) {
+    assert_returns_to_sender(request, headers, response);
+    let l3 = headers.l3_offset();
+    let l4 = l3 + ip_header_len(headers);
+    assert_eq!(response[l4..l4 + 2], type_and_code);
+    assert_eq!(read_be32(response, l4 + 4), rest_of_header);
+    let quote = &response[l4 + 8..];
+    let min_quote_len = headers.l4_offset() - l3 + 8;
+    assert!(
+        quote.len() >= min_quote_len,
+        "{} bytes are quoted",
+        quote.len()
+    );
+    assert!(
+        request[l3..headers.end_offset()].starts_with(quote),
+        "{quote:02x?}"
+    );
     if headers.tuple.family() == Family::V6 {
-        assert!(answer.len() - l3 <= MAX_ERROR_V6);
+        assert!(response.len() - l3 <= MAX_ICMPV6_ERROR_LEN);
     }
 }
 
-/// What all answers have in common: they go back whence the packet came, in a packet that
-/// is right as a whole. Gives that.
-fn common<'a>(asked: &[u8], headers: &Headers, answer: &'a [u8]) -> Packet<'a> {
-    let l3 = headers.l3();
-    assert_eq!(answer[..6], asked[6..12]);
-    assert_eq!(answer[6..12], asked[..6]);
-    assert_eq!(answer[12..l3], asked[12..l3]);
-    let Some(packet) = Packet::read(answer) else {
-        panic!("{answer:02x?} cannot be read");
+/// Asserts that `response` is addressed to the sender of `request` and has a valid length, TTL and
+/// checksums. Returns the parsed response.
+fn assert_returns_to_sender<'a>(
+    request: &[u8],
+    headers: &Headers,
+    response: &'a [u8],
+) -> ReferencePacket<'a> {
+    let l3 = headers.l3_offset();
+    assert_eq!(response[..6], request[6..12]);
+    assert_eq!(response[6..12], request[..6]);
+    assert_eq!(response[12..l3], request[12..l3]);
+    let Some(packet) = ReferencePacket::parse(response) else {
+        panic!("{response:02x?} cannot be parsed");
     };
-    assert!(packet.is_valid(), "{answer:02x?}");
+    assert!(packet.has_valid_checksums(), "{response:02x?}");
     let tuple = &headers.tuple;
     assert_eq!(
-        (packet.src, packet.dst, packet.len, packet.ttl),
-        (tuple.dst.to_ip(), tuple.src.to_ip(), answer.len() - l3, 64)
+        (packet.src, packet.dst, packet.ip_len, packet.ttl),
+        (
+            tuple.dst.to_ip(),
+            tuple.src.to_ip(),
+            response.len() - l3,
+            64
+        )
     );
     packet
 }
 
-fn header_len(headers: &Headers) -> usize {
+fn ip_header_len(headers: &Headers) -> usize {
     match headers.tuple.family() {
         Family::V4 => 20,
         Family::V6 => 40,

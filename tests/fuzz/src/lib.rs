@@ -1,20 +1,20 @@
-//! The kernel part on the host, and what must hold of it whatever a packet is.
+//! Runs the eBPF program's code in a host process and checks its invariants on arbitrary packets.
 //!
-//! The sources of `lb-ebpf` are compiled as they stand. What they ask of aya and of the
-//! kernel comes from [`machine`], a kernel with nothing in its maps: parsing, rewriting
-//! and answering look nothing up. `view.rs` alone is another one here, since reading
-//! packets safely is the verifier's business there and bounds checks' here; and `atomic.rs`, as
-//! the intrinsics that it needs are not stable.
+//! The sources of `lb-ebpf` are compiled unchanged. [`machine`] mocks the aya API and the kernel's
+//! BPF helpers. Its maps are empty, which is enough because parsing, rewriting and building
+//! responses need no map lookups. Only two modules are replaced: `packet`, because on the host
+//! bounds checks take the place of the verifier, and `atomic`, because the original needs unstable
+//! intrinsics.
 
 #![allow(
     unreachable_pub,
-    reason = "items have the visibility of what they stand for"
+    reason = "items have the same visibility as the originals that they replace"
 )]
 
-// What the sources of lb-ebpf call `aya_ebpf` is this crate.
+// The sources of lb-ebpf import `aya_ebpf`; this alias points those imports at the mocks.
 extern crate self as aya_ebpf;
 
-/// Modules of the kernel part, which name each other from the root of their crate.
+/// Includes modules of `lb-ebpf` at the crate root, where their `crate::` paths expect them.
 macro_rules! kernel {
     ($($module:item)*) => {$(
         #[allow(
@@ -71,7 +71,7 @@ kernel! {
     }
 }
 
-/// Plain arithmetic of checksums, which the model has for the same reason.
+/// Checksum arithmetic that is independent of the code under test, shared with the model tests.
 #[path = "../../tests/model/wire.rs"]
 #[allow(clippy::expect_used, dead_code)]
 mod wire;
@@ -91,6 +91,6 @@ pub(crate) use machine::{EbpfContext, Global, btf_maps, helpers, macros, program
 
 pub(crate) use aya_ebpf_bindings::bindings;
 
-pub use control::check as control;
-pub use manifests::check as manifests;
-pub use properties::check as packet;
+pub use control::check_control_protocol;
+pub use manifests::check_manifest;
+pub use properties::check_packet;

@@ -1,65 +1,71 @@
-//! Any text as a manifest, through to what the maps would hold.
+//! Checks manifest parsing, address allocation and compilation into map contents on arbitrary text.
 
 use std::collections::BTreeMap;
 
 use lb_common::config::DEFAULT_SNAT_PORTS;
-use lb_model::{Desired, DeviceFacts, Snat, Surroundings};
+use lb_model::{DesiredState, DeviceFacts, NodeFacts, Snat};
 use lb_node::compile::{
     compile,
-    image::{InUse, MapImage},
+    image::{LiveMapState, MapImage},
     render::Dump,
 };
 use lb_source::manifest;
-use naru::ipam::{self, Authority, Ledger};
+use naru::ipam::{self, Allocator, Ledger};
 
-/// Parses, assigns addresses and compiles. Bytes that are no text are left alone.
-pub fn check(bytes: &[u8]) {
+/// Parses `bytes` as a manifest, allocates addresses and compiles the result. Ignores input that is
+/// not UTF-8.
+pub fn check_manifest(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else {
         return;
     };
     match manifest::parse("fuzz.yaml", text) {
-        Ok(loaded) => compiled(&assigned(&loaded.desired)),
+        Ok(loaded) => check_compile(&allocate_and_check_stable(&loaded.desired)),
         Err(rejected) => assert!(!rejected.problems.is_empty()),
     }
 }
 
-/// Addresses are given once: a second run with what the first one knows changes nothing.
-fn assigned(desired: &Desired) -> Desired {
-    let first = ipam::assign(desired, &Ledger::default(), Authority::This);
-    let second = ipam::assign(desired, &first.ledger, Authority::This);
+/// Allocates addresses, and asserts that a second allocation with the resulting ledger changes
+/// nothing.
+fn allocate_and_check_stable(desired: &DesiredState) -> DesiredState {
+    let first = ipam::assign(desired, &Ledger::default(), Allocator::Standalone);
+    let second = ipam::assign(desired, &first.ledger, Allocator::Standalone);
     assert_eq!(first.addresses, second.addresses);
     assert_eq!(first.ledger, second.ledger);
     first.desired
 }
 
-/// Compiling is pure, and nothing that is in use changes its number.
-fn compiled(desired: &Desired) {
-    let node = node();
-    let image = compile(desired, &node, &InUse::default());
-    assert_eq!(image, compile(desired, &node, &InUse::default()));
+/// Asserts that `compile` is deterministic, and that recompiling keeps all indices that are in use.
+fn check_compile(desired: &DesiredState) {
+    let node = test_node_facts();
+    let image = compile(desired, &node, &LiveMapState::default());
+    assert_eq!(image, compile(desired, &node, &LiveMapState::default()));
     let Ok(image) = image else { return };
     assert_eq!(
-        compile(desired, &node, &InUse::of(&image)),
+        compile(desired, &node, &LiveMapState::from_image(&image)),
         Ok(image.clone())
     );
-    complete(&image);
-    // Written and thrown away.
+    assert_no_dangling_references(&image);
+    // Rendering the image must not panic.
     let _ = Dump(&image).to_string();
 }
 
-/// Whatever a table names is there.
-fn complete(image: &MapImage) {
-    for (first, slots) in &image.tables {
+/// Asserts that every slot table belongs to a service, and that every backend and service
+/// referenced in the map image exists.
+fn assert_no_dangling_references(image: &MapImage) {
+    for (offset, slots) in &image.slots_by_offset {
         assert!(
             image
                 .services
                 .values()
-                .any(|table| table.offset() == *first)
+                .any(|table| table.offset() == *offset)
         );
         for slot in slots.iter() {
             let id = slot.current();
             let backend = image.backends.get(&id.index());
-            assert!(backend.is_some_and(|backend| backend.serves(id)), "{id:?}");
+            assert!(
+                backend.is_some_and(|backend| backend.exists_with_id(id)),
+                "{id:?}"
+            );
         }
     }
     for entry in image.frontends.values() {
@@ -67,21 +73,21 @@ fn complete(image: &MapImage) {
     }
 }
 
-fn node() -> Surroundings {
-    let own = |addr| Snat::shared(addr, DEFAULT_SNAT_PORTS);
+fn test_node_facts() -> NodeFacts {
+    let shared_snat = |addr| Snat::shared(addr, DEFAULT_SNAT_PORTS);
     let uplink = DeviceFacts {
         name: "eth0".into(),
         mac: [0x02, 0, 0, 0, 0, 0x65],
-        snat_v4: Some(own([192, 168, 56, 10].into())),
-        snat_v6: Some(own([0xfd00, 0x56, 0, 0, 0, 0, 0, 0x10].into())),
+        snat_v4: Some(shared_snat([192, 168, 56, 10].into())),
+        snat_v6: Some(shared_snat([0xfd00, 0x56, 0, 0, 0, 0, 0, 0x10].into())),
         xdp_redirect: true,
-        tunnel: false,
+        is_tunnel: false,
     };
-    Surroundings {
-        node: "nuc01".into(),
+    NodeFacts {
+        node_name: "nuc01".into(),
         host_addresses: [[192, 168, 56, 10].into(), [10, 244, 1, 1].into()].into(),
         node_port_addresses: [[192, 168, 56, 10].into()].into(),
         devices: BTreeMap::from([(2, uplink)]),
-        ..Surroundings::default()
+        ..NodeFacts::default()
     }
 }

@@ -1,34 +1,34 @@
-//! Packet bytes on the host: what `lb-ebpf/src/packet/view.rs` is to the kernel program.
+//! Host replacement for the bounds-checked packet access in the `packet` module of `lb-ebpf`.
 
 use std::marker::PhantomData;
 
-/// The bytes of a frame: from the first of its link header to the end.
+/// Bounds-checked view of a frame's bytes, from the link-layer header to the end of the frame.
 #[derive(Clone, Copy)]
-pub struct View<'a> {
+pub struct PacketView<'a> {
     data: usize,
     data_end: usize,
     frame: PhantomData<&'a ()>,
 }
 
-/// Integers and arrays of them that may be read from and written to packets.
+/// Marker for integers and integer arrays that can be read from and written to a packet.
 ///
 /// # Safety
-/// Any bit pattern is valid and there is no padding.
-pub unsafe trait Wire: Copy {}
-// SAFETY: plain integers.
-unsafe impl Wire for u8 {}
-// SAFETY: as above.
-unsafe impl Wire for u16 {}
-// SAFETY: as above.
-unsafe impl Wire for u32 {}
-// SAFETY: an array of plain integers.
-unsafe impl<T: Wire, const N: usize> Wire for [T; N] {}
+/// Every bit pattern must be a valid value, and the type must have no padding.
+pub unsafe trait WireValue: Copy {}
+// SAFETY: every bit pattern is a valid integer.
+unsafe impl WireValue for u8 {}
+// SAFETY: every bit pattern is a valid integer.
+unsafe impl WireValue for u16 {}
+// SAFETY: every bit pattern is a valid integer.
+unsafe impl WireValue for u32 {}
+// SAFETY: an array of such values has no padding and no invalid bit pattern.
+unsafe impl<T: WireValue, const N: usize> WireValue for [T; N] {}
 
-impl View<'_> {
-    /// A view of the bytes between two addresses.
+impl PacketView<'_> {
+    /// Creates a view of the bytes from address `data` up to address `data_end`.
     ///
     /// # Safety
-    /// They are those of a frame that stays where it is as long as the view is used.
+    /// The addresses must delimit a frame that is not moved or freed while the view is in use.
     pub const unsafe fn new(data: usize, data_end: usize) -> Self {
         Self {
             data,
@@ -37,41 +37,44 @@ impl View<'_> {
         }
     }
 
-    /// Bytes of the frame.
+    /// Returns the length of the frame in bytes.
     pub const fn len(&self) -> usize {
         self.data_end - self.data
     }
 
-    fn pointer<T: Wire>(&self, offset: usize) -> Option<*mut T> {
+    fn pointer<T: WireValue>(&self, offset: usize) -> Option<*mut T> {
         let end = offset.checked_add(size_of::<T>())?;
         (end <= self.len()).then(|| std::ptr::with_exposed_provenance_mut(self.data + offset))
     }
 
-    /// The value at `offset` in memory order, or nothing where the frame ends before.
-    pub fn load<T: Wire>(&self, offset: usize) -> Option<T> {
-        // SAFETY: within the frame, and any bytes are a value.
+    /// Reads a value at `offset` without converting its byte order. Returns `None` if the frame is
+    /// too short.
+    pub fn load<T: WireValue>(&self, offset: usize) -> Option<T> {
+        // SAFETY: the pointer is within the frame, and every bit pattern is a valid `T`.
         self.pointer(offset)
-            .map(|at: *mut T| unsafe { at.read_unaligned() })
+            .map(|ptr: *mut T| unsafe { ptr.read_unaligned() })
     }
 
-    /// Writes `value` in memory order at `offset`; false where the frame ends before.
+    /// Writes `value` at `offset` without converting its byte order. Returns `false` if the frame
+    /// is too short.
     #[must_use]
-    pub fn store<T: Wire>(&self, offset: usize, value: T) -> bool {
-        let at: Option<*mut T> = self.pointer(offset);
-        if let Some(at) = at {
-            // SAFETY: within the frame, which nothing else accesses meanwhile.
-            unsafe { at.write_unaligned(value) };
+    pub fn store<T: WireValue>(&self, offset: usize, value: T) -> bool {
+        let ptr: Option<*mut T> = self.pointer(offset);
+        if let Some(ptr) = ptr {
+            // SAFETY: the pointer is within the frame, and nothing else accesses the frame
+            // concurrently.
+            unsafe { ptr.write_unaligned(value) };
         }
-        at.is_some()
+        ptr.is_some()
     }
 }
 
-/// The same value: there is no verifier to be kept in step with.
-pub fn sealed<T>(value: &mut T) -> &mut T {
+/// Returns `value` unchanged. The eBPF version is a compiler barrier that only the verifier needs.
+pub fn compiler_barrier<T>(value: &mut T) -> &mut T {
     value
 }
 
-/// The same number.
-pub fn opaque(value: u64) -> u64 {
+/// Returns `value` unchanged. The eBPF version hides the value from the optimiser.
+pub fn hide_from_optimiser(value: u64) -> u64 {
     value
 }

@@ -1,5 +1,5 @@
-//! The fuzz targets as ordinary tests: on their seeds, and on random changes of them that are the
-//! same in every run. `cargo xtask fuzz` searches further.
+//! Runs the fuzz targets as ordinary tests, on the seed corpus and on deterministic random
+//! mutations of it. `cargo xtask fuzz` does a longer search.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use std::{
@@ -10,32 +10,32 @@ use std::{
 
 use fastrand::Rng;
 
-/// Runs a target on each seed, and on `changes` random inputs made of the seeds.
-fn check(target: fn(&[u8]), seeds: &str, changes: usize) {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join(seeds);
-    let seeds = read(&dir);
+/// Runs a fuzz target on every seed in `seed_dir`, and then on `mutations` mutated seeds.
+fn fuzz_with_seeds(target: fn(&[u8]), seed_dir: &str, mutations: usize) {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join(seed_dir);
+    let seeds = read_seeds(&dir);
     assert!(seeds.len() > 3, "there are {} seeds", seeds.len());
-    seeds.iter().for_each(|seed| run(target, seed));
+    seeds.iter().for_each(|seed| run_target(target, seed));
     let mut rng = Rng::with_seed(0x6e61_7275);
-    for _ in 0..changes {
-        run(target, &changed(&mut rng, &seeds));
+    for _ in 0..mutations {
+        run_target(target, &mutate_random_seed(&mut rng, &seeds));
     }
 }
 
-/// The files in a directory and those below it, in the order of their names.
-fn read(dir: &Path) -> Vec<Vec<u8>> {
+/// Reads all files under `dir` recursively, sorted by path.
+fn read_seeds(dir: &Path) -> Vec<Vec<u8>> {
     let entries = fs::read_dir(dir).unwrap();
     let mut paths: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
     paths.sort();
-    let files = |path: &PathBuf| match path.is_dir() {
-        true => read(path),
+    let read_path = |path: &PathBuf| match path.is_dir() {
+        true => read_seeds(path),
         false => vec![fs::read(path).unwrap()],
     };
-    paths.iter().flat_map(files).collect()
+    paths.iter().flat_map(read_path).collect()
 }
 
-/// A failure shows the input.
-fn run(target: fn(&[u8]), input: &[u8]) {
+/// Runs a fuzz target on one input, and prints the input if the target panics.
+fn run_target(target: fn(&[u8]), input: &[u8]) {
     let outcome = panic::catch_unwind(AssertUnwindSafe(|| target(input)));
     if let Err(cause) = outcome {
         eprintln!("the input was \"{}\"", input.escape_ascii());
@@ -43,22 +43,25 @@ fn run(target: fn(&[u8]), input: &[u8]) {
     }
 }
 
-/// A seed with a few bytes changed, cut out, repeated, or taken from another seed.
-fn changed(rng: &mut Rng, seeds: &[Vec<u8>]) -> Vec<u8> {
+/// Returns a random seed in which a few byte ranges are randomised, deleted, repeated, truncated or
+/// spliced in from another seed.
+fn mutate_random_seed(rng: &mut Rng, seeds: &[Vec<u8>]) -> Vec<u8> {
     let mut input = rng.choice(seeds).unwrap().clone();
     for _ in 0..rng.usize(1..6) {
         let from = rng.usize(..=input.len());
         let to = (from + rng.usize(..16)).min(input.len());
         match rng.u8(..5) {
-            0 => input[from..to].iter_mut().for_each(|it| *it = rng.u8(..)),
+            0 => input[from..to]
+                .iter_mut()
+                .for_each(|byte| *byte = rng.u8(..)),
             1 => drop(input.drain(from..to)),
             2 => input.extend_from_within(from..to),
             3 => input.truncate(to),
             _ => {
-                let other = rng.choice(seeds).unwrap();
-                let start = rng.usize(..=other.len());
-                let end = (start + 32).min(other.len());
-                input.splice(from..to, other[start..end].iter().copied());
+                let other_seed = rng.choice(seeds).unwrap();
+                let start = rng.usize(..=other_seed.len());
+                let end = (start + 32).min(other_seed.len());
+                input.splice(from..to, other_seed[start..end].iter().copied());
             }
         }
     }
@@ -66,16 +69,20 @@ fn changed(rng: &mut Rng, seeds: &[Vec<u8>]) -> Vec<u8> {
 }
 
 #[test]
-fn any_packet_keeps_what_must_hold_of_the_kernel_part() {
-    check(naru_fuzz::packet, "seeds/packet", 200_000);
+fn mutated_packets_are_parsed_rewritten_and_answered_correctly() {
+    fuzz_with_seeds(naru_fuzz::check_packet, "seeds/packet", 200_000);
 }
 
 #[test]
-fn any_text_is_a_manifest_or_refused() {
-    check(naru_fuzz::manifests, "../../lb-userspace/tests/golden", 300);
+fn mutated_manifests_compile_or_are_rejected_without_panic() {
+    fuzz_with_seeds(
+        naru_fuzz::check_manifest,
+        "../../lb-userspace/tests/golden",
+        300,
+    );
 }
 
 #[test]
-fn any_bytes_at_the_control_socket_are_answered_or_refused() {
-    check(naru_fuzz::control, "seeds/control", 20_000);
+fn mutated_control_socket_requests_are_answered_or_rejected_without_panic() {
+    fuzz_with_seeds(naru_fuzz::check_control_protocol, "seeds/control", 20_000);
 }

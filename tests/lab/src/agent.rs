@@ -1,4 +1,4 @@
-//! The real agent, on a node of the lab.
+//! Runs the real `naru agent` on a lab node.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -10,65 +10,69 @@ use std::time::Duration;
 
 use crate::error::{Error, Result};
 use crate::manifests::Manifests;
-use crate::naru_cli::Naru;
+use crate::naru_cli::NaruCli;
 use crate::netns::NetNs;
 use crate::process::Process;
 use crate::topology::UPLINK;
 
-/// How long the agent may take to be ready: seconds of one core, which others may want.
-const START: Duration = Duration::from_secs(60);
-/// How long it may take to stop.
-const STOP: Duration = Duration::from_secs(15);
+/// Timeout for the agent to become ready. Startup needs several seconds of CPU time, and other
+/// tests may compete for the CPU.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for the agent to exit after SIGTERM.
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How to run the agent.
+/// The binary, arguments and environment variables with which to start an agent.
 #[derive(Clone, Debug)]
 pub struct AgentOptions {
-    naru: PathBuf,
+    naru_binary: PathBuf,
     args: Vec<OsString>,
     environment: Vec<(OsString, OsString)>,
-    discovering: bool,
+    discover_interfaces: bool,
 }
 
 impl AgentOptions {
-    /// The agent of this binary. Where no argument names an interface, it is natively on the
-    /// node's uplink: the lab's cables carry whole packets, which the agent does not expect of
-    /// virtual ones.
+    /// Creates options that run the given `naru` binary.
+    ///
+    /// Unless the arguments contain `--interface`, the agent attaches to the node's uplink in
+    /// native XDP mode. The lab's veth pairs have checksum and segmentation offload disabled, so
+    /// native mode is safe, although the agent would not choose it for a veth.
     pub fn new(naru: impl Into<PathBuf>) -> Self {
         Self {
-            naru: naru.into(),
+            naru_binary: naru.into(),
             args: Vec::new(),
             environment: Vec::new(),
-            discovering: false,
+            discover_interfaces: false,
         }
     }
 
-    /// Adds no `--interface` and no `--attach`, so that the agent finds its interfaces itself.
+    /// Omits the default `--interface` and `--attach` arguments, so that the agent discovers its
+    /// interfaces itself.
     #[must_use]
-    pub fn discovering(mut self) -> Self {
-        self.discovering = true;
+    pub fn with_interface_discovery(mut self) -> Self {
+        self.discover_interfaces = true;
         self
     }
 
-    /// Reads this directory.
+    /// Passes the directory of `manifests` to the agent with `--manifests`.
     #[must_use]
-    pub fn manifests(self, manifests: &Manifests) -> Self {
+    pub fn with_manifests(self, manifests: &Manifests) -> Self {
         self.arg("--manifests").arg(manifests.dir())
     }
 
-    /// A further argument of `naru agent`.
+    /// Appends one argument to the `naru agent` command line.
     #[must_use]
     pub fn arg(self, arg: impl Into<OsString>) -> Self {
         self.args([arg])
     }
 
-    /// Further arguments of `naru agent`.
+    /// Appends arguments to the `naru agent` command line.
     #[must_use]
     pub fn args<A: Into<OsString>>(mut self, args: impl IntoIterator<Item = A>) -> Self {
         self.args.extend(args.into_iter().map(Into::into));
         self
     }
 
-    /// A variable of the agent's environment.
+    /// Sets an environment variable for the agent process.
     #[must_use]
     pub fn env(mut self, name: impl Into<OsString>, value: impl Into<OsString>) -> Self {
         self.environment.push((name.into(), value.into()));
@@ -76,16 +80,18 @@ impl AgentOptions {
     }
 }
 
-/// An agent on a node. Dropping it stops it and detaches the datapath.
+/// A `naru agent` process on a lab node. Dropping this value kills the process and detaches the
+/// datapath.
 #[derive(Debug)]
 pub struct Agent {
-    node: String,
-    naru: Naru,
+    node_name: String,
+    cli: NaruCli,
     options: AgentOptions,
     process: Process,
 }
 
-/// Whatever ends its process, the datapath stays.
+/// Gives access to the agent's process. Killing or stopping the process leaves the datapath
+/// attached.
 impl Deref for Agent {
     type Target = Process;
 
@@ -98,116 +104,117 @@ impl Agent {
     pub(crate) fn start(
         node: &str,
         namespace: NetNs,
-        pins: PathBuf,
-        state: PathBuf,
+        pin_dir: PathBuf,
+        state_dir: PathBuf,
         options: AgentOptions,
     ) -> Result<Self> {
-        fs::create_dir_all(&state).map_err(Error::io(state.display()))?;
-        let log = state.with_extension("agent.log");
+        fs::create_dir_all(&state_dir).map_err(Error::io(state_dir.display()))?;
+        let log = state_dir.with_extension("agent.log");
         let agent = Self {
-            node: node.to_owned(),
-            naru: Naru {
-                program: options.naru.clone(),
+            node_name: node.to_owned(),
+            cli: NaruCli {
+                binary: options.naru_binary.clone(),
                 namespace,
-                pins,
-                run: state.clone(),
-                state,
+                pin_dir,
+                run_dir: state_dir.clone(),
+                state_dir,
             },
             options,
             process: Process::new(format!("agent on {node}"), log),
         };
-        agent.launch()?;
+        agent.spawn_and_wait_ready()?;
         Ok(agent)
     }
 
-    /// The name of its node.
-    pub fn node(&self) -> &str {
-        &self.node
+    /// Returns the name of the node that the agent runs on.
+    pub fn node_name(&self) -> &str {
+        &self.node_name
     }
 
-    /// Where its programs, links and maps are pinned.
+    /// Returns the bpffs directory in which the agent pins its programs, links and maps.
     pub fn pin_dir(&self) -> &Path {
-        &self.naru.pins
+        &self.cli.pin_dir
     }
 
-    /// Where its socket and its state are.
+    /// Returns the directory that holds the agent's control socket and state file.
     pub fn state_dir(&self) -> &Path {
-        &self.naru.state
+        &self.cli.state_dir
     }
 
-    /// By which a command that somebody types on its node reaches it.
-    pub fn environment(&self) -> BTreeMap<String, PathBuf> {
-        self.naru.environment()
+    /// Returns the environment variables with which a `naru` command on the node finds this agent.
+    pub fn cli_environment(&self) -> BTreeMap<String, PathBuf> {
+        self.cli.environment()
     }
 
-    /// Asks it to end, and waits for that.
+    /// Sends SIGTERM to the agent and waits for it to exit.
     pub fn stop(&self) -> Result<()> {
         self.terminate()?;
-        self.wait_ended(STOP)
+        self.wait_for_exit(STOP_TIMEOUT)
     }
 
-    /// Starts it again, after stopping it where it runs; returns when it is ready.
+    /// Stops the agent if it is running, starts it again, and waits until it is ready.
     pub fn restart(&self) -> Result<()> {
         self.stop()?;
-        self.launch()
+        self.spawn_and_wait_ready()
     }
 
-    /// Starts it with other options, as an upgrade does; returns when it is ready.
+    /// Restarts the agent with new options, as in an upgrade, and waits until it is ready.
     pub fn restart_with(&mut self, options: AgentOptions) -> Result<()> {
-        self.naru.program.clone_from(&options.naru);
+        self.cli.binary.clone_from(&options.naru_binary);
         self.options = options;
         self.restart()
     }
 
-    /// A `naru` command on the agent's node that reaches this agent.
-    pub fn command<S: AsRef<OsStr>>(&self, args: &[S]) -> Command {
-        self.naru.command(args)
+    /// Builds a `naru` command that runs on the agent's node and connects to this agent.
+    pub fn cli_command<S: AsRef<OsStr>>(&self, args: &[S]) -> Command {
+        self.cli.build_command(args)
     }
 
-    /// What such a command says, as `agent.cli(&["services"])`.
-    pub fn cli<S: AsRef<OsStr>>(&self, args: &[S]) -> Result<String> {
-        self.naru.cli(args)
+    /// Runs a `naru` subcommand against this agent and returns its stdout, for example
+    /// `agent.run_cli(&["services"])`.
+    pub fn run_cli<S: AsRef<OsStr>>(&self, args: &[S]) -> Result<String> {
+        self.cli.run(args)
     }
 
-    /// What such a command says with `-o json`.
-    pub fn json(&self, args: &[&str]) -> Result<serde_json::Value> {
-        self.naru.json(args)
+    /// Runs a `naru` subcommand with `-o json` against this agent and parses the output.
+    pub fn run_cli_json(&self, args: &[&str]) -> Result<serde_json::Value> {
+        self.cli.run_json(args)
     }
 
-    /// Stops it and takes its programs, links, maps and pins away.
+    /// Stops the agent and runs `naru detach`, which removes its programs, links, maps and pins.
     pub fn detach(&self) -> Result<()> {
         self.stop()?;
-        self.cli(&["detach"]).map(drop)
+        self.run_cli(&["detach"]).map(drop)
     }
 
-    /// Ready is when the agent itself says so.
-    fn launch(&self) -> Result<()> {
+    /// Spawns the agent and waits until `naru status` succeeds.
+    fn spawn_and_wait_ready(&self) -> Result<()> {
         let AgentOptions {
             args, environment, ..
         } = &self.options;
-        let is_said = |option: &str| args.iter().any(|arg| arg == option);
-        let mut command = self.command(&["agent"]);
-        if !is_said("--node-name") {
-            command.args(["--node-name", &self.node]);
+        let has_option = |option: &str| args.iter().any(|arg| arg == option);
+        let mut command = self.cli_command(&["agent"]);
+        if !has_option("--node-name") {
+            command.args(["--node-name", &self.node_name]);
         }
-        if !self.options.discovering && !is_said("--interface") {
+        if !self.options.discover_interfaces && !has_option("--interface") {
             command.args(["--interface", UPLINK]);
-            if !is_said("--attach") {
+            if !has_option("--attach") {
                 command.args(["--attach", "native"]);
             }
         }
         command.args(args).envs(environment.iter().cloned());
-        self.process.launch(&mut command)?;
-        self.wait_ready(START, || self.json(&["status"]).map(drop))
+        self.process.spawn(&mut command)?;
+        self.wait_ready(START_TIMEOUT, || self.run_cli_json(&["status"]).map(drop))
     }
 }
 
 impl Drop for Agent {
     fn drop(&mut self) {
-        // What this cannot remove goes with the lab.
+        // Errors are ignored, because the lab's cleanup removes any leftovers.
         let _ = self.kill();
-        if self.naru.pins.exists() {
-            let _ = self.cli(&["detach"]);
+        if self.cli.pin_dir.exists() {
+            let _ = self.run_cli(&["detach"]);
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Threads that go on in a namespace until they are told to stop, and what came of them so far.
+//! Background threads that run in a network namespace and accumulate results until they are
+//! stopped.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,56 +11,58 @@ use tokio::time::sleep;
 use crate::error::{Error, Result};
 use crate::netns::NetNs;
 
-/// Work that goes on until it is told to stop, or dropped.
+/// A thread that runs in a network namespace and accumulates results of type `T` until it is
+/// stopped or dropped.
 #[derive(Debug)]
-pub struct Background<T> {
-    shared: Arc<Shared<T>>,
+pub struct BackgroundTask<T> {
+    shared: Arc<TaskState<T>>,
     thread: Option<JoinHandle<Result<Result<()>>>>,
 }
 
-/// What the work and its owner share.
+/// The stop flag and the results, shared between a background thread and the handle that owns it.
 #[derive(Debug, Default)]
-pub struct Shared<T> {
-    stopped: AtomicBool,
-    so_far: Mutex<T>,
+pub struct TaskState<T> {
+    stop_requested: AtomicBool,
+    results: Mutex<T>,
 }
 
-// === impl Shared ===
+// === impl TaskState ===
 
-impl<T> Shared<T> {
-    /// Whether the work is to end.
-    pub fn is_stopped(&self) -> bool {
-        self.stopped.load(Ordering::Relaxed)
+impl<T> TaskState<T> {
+    /// Returns whether the owner has asked the task to stop.
+    pub fn is_stop_requested(&self) -> bool {
+        self.stop_requested.load(Ordering::Relaxed)
     }
 
-    /// Until it is.
-    pub(crate) async fn stopped(&self) {
-        while !self.is_stopped() {
+    /// Waits until the owner asks the task to stop.
+    pub(crate) async fn wait_for_stop(&self) {
+        while !self.is_stop_requested() {
             sleep(Duration::from_millis(20)).await;
         }
     }
 
-    /// What came of it so far, to add to.
-    pub fn lock(&self) -> MutexGuard<'_, T> {
-        self.so_far.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Locks the accumulated results for reading or updating.
+    pub fn lock_results(&self) -> MutexGuard<'_, T> {
+        self.results.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-// === impl Background ===
+// === impl BackgroundTask ===
 
-impl<T: Send + 'static> Background<T> {
-    /// Starts work in a namespace.
-    pub fn run(
+impl<T: Send + 'static> BackgroundTask<T> {
+    /// Runs `work` on a new thread in `namespace`, with `initial_results` as the starting value of
+    /// its results.
+    pub fn spawn(
         namespace: &NetNs,
-        so_far: T,
-        work: impl FnOnce(&Shared<T>) -> Result<()> + Send + 'static,
+        initial_results: T,
+        work: impl FnOnce(&TaskState<T>) -> Result<()> + Send + 'static,
     ) -> Self {
-        let shared = Arc::new(Shared {
-            stopped: AtomicBool::new(false),
-            so_far: Mutex::new(so_far),
+        let shared = Arc::new(TaskState {
+            stop_requested: AtomicBool::new(false),
+            results: Mutex::new(initial_results),
         });
-        let own = Arc::clone(&shared);
-        let thread = namespace.spawn(move || work(&own));
+        let thread_state = Arc::clone(&shared);
+        let thread = namespace.spawn_thread(move || work(&thread_state));
         Self {
             shared,
             thread: Some(thread),
@@ -67,33 +70,33 @@ impl<T: Send + 'static> Background<T> {
     }
 }
 
-impl<T: Clone> Background<T> {
-    /// What came of it so far.
-    pub fn so_far(&self) -> T {
-        self.shared.lock().clone()
+impl<T: Clone> BackgroundTask<T> {
+    /// Returns a copy of the results accumulated so far.
+    pub fn snapshot(&self) -> T {
+        self.shared.lock_results().clone()
     }
 
-    /// Has it finish what is under way, and gives all that came of it.
+    /// Asks the task to stop, waits for its thread to finish, and returns the final results.
     pub fn stop(mut self) -> Result<T> {
-        self.end()?;
-        Ok(self.so_far())
+        self.stop_and_join()?;
+        Ok(self.snapshot())
     }
 }
 
-impl<T> Background<T> {
-    fn end(&mut self) -> Result<()> {
-        self.shared.stopped.store(true, Ordering::Relaxed);
+impl<T> BackgroundTask<T> {
+    fn stop_and_join(&mut self) -> Result<()> {
+        self.shared.stop_requested.store(true, Ordering::Relaxed);
         match self.thread.take().map(JoinHandle::join) {
-            Some(Ok(ended)) => ended.flatten(),
-            Some(Err(_)) => Err(Error::new("a thread of the lab", "has panicked")),
+            Some(Ok(result)) => result.flatten(),
+            Some(Err(_)) => Err(Error::new("a background thread", "panicked")),
             None => Ok(()),
         }
     }
 }
 
-impl<T> Drop for Background<T> {
+impl<T> Drop for BackgroundTask<T> {
     fn drop(&mut self) {
-        if let Err(error) = self.end() {
+        if let Err(error) = self.stop_and_join() {
             eprintln!("{error}");
         }
     }

@@ -1,4 +1,5 @@
-//! A cgroup of a lab's: the processes of one node, which its agent serves at their sockets.
+//! Per-node cgroups. The agent of a node attaches its socket programs to the cgroup that holds the
+//! node's processes.
 
 use std::{
     fs,
@@ -10,103 +11,106 @@ use std::{
 
 use crate::{
     error::{Error, Result},
-    host_command::run,
-    wait::until,
+    host_command::run_command,
+    wait::retry_until_ok,
 };
 
-/// Processes are in a cgroup below the node's own: version 2 allows them in leaves only.
+/// Name of the child cgroup that holds the node's processes, because cgroup v2 allows processes
+/// only in leaf cgroups.
 const LEAF: &str = "system";
-/// How long a process may take to be gone after it was killed.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Timeout for killed processes to leave a cgroup.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A cgroup. It is removed with its lab.
+/// The cgroup v2 directory of a lab node. The cgroup is removed together with the lab.
 #[derive(Clone, Debug)]
 pub struct Cgroup(PathBuf);
 
 impl Cgroup {
-    /// Makes one below the root of cgroup2.
-    pub(crate) fn make(name: &str) -> Result<Self> {
-        let root = root()?.ok_or_else(|| Error::new("cgroup2", "is not mounted"))?;
+    /// Creates the cgroup `name` and its leaf under the cgroup v2 root.
+    pub(crate) fn create(name: &str) -> Result<Self> {
+        let root = cgroup2_mount_point()?.ok_or_else(|| Error::new("cgroup2", "is not mounted"))?;
         let path = root.join(name);
         let leaf = path.join(LEAF);
         fs::create_dir_all(&leaf).map_err(Error::io(leaf.display()))?;
         Ok(Self(path))
     }
 
-    /// Makes it below the root of each other hierarchy as well, for a kubelet.
-    pub(crate) fn make_everywhere(name: &str) -> Result<Self> {
-        for root in roots()? {
+    /// Creates the cgroup `name` in every mounted hierarchy, v1 and v2, as a kubelet requires.
+    pub(crate) fn create_in_all_hierarchies(name: &str) -> Result<Self> {
+        for root in cgroup_mount_points()? {
             let path = root.join(name);
             fs::create_dir_all(&path).map_err(Error::io(path.display()))?;
-            // Version 1 takes no process before it is said where that may run.
+            // A v1 cpuset accepts no process until its CPUs and memory nodes are set.
             for file in ["cpuset.cpus", "cpuset.mems"] {
-                let (all, own) = (root.join(file), path.join(file));
-                if let Ok(text) = fs::read_to_string(&all) {
-                    fs::write(&own, text).map_err(Error::io(own.display()))?;
+                let (root_file, child_file) = (root.join(file), path.join(file));
+                if let Ok(text) = fs::read_to_string(&root_file) {
+                    fs::write(&child_file, text).map_err(Error::io(child_file.display()))?;
                 }
             }
         }
-        Self::make(name)
+        Self::create(name)
     }
 
-    /// Its directory.
+    /// Returns the cgroup's directory in the cgroup v2 filesystem.
     pub fn path(&self) -> &Path {
         &self.0
     }
 
-    /// Takes a process in.
-    pub fn take(&self, pid: u32) -> Result<()> {
-        let file = self.procs();
+    /// Moves a process into this cgroup.
+    pub fn add_process(&self, pid: u32) -> Result<()> {
+        let file = self.procs_file();
         fs::write(&file, pid.to_string()).map_err(Error::io(file.display()))
     }
 
-    /// Has a shell run these lines in it; gives what they print.
-    pub fn run(&self, mut shell: Command, lines: &str) -> Result<String> {
-        let all = format!("echo $$ > {}\n{lines}", self.procs().display());
-        run(shell.args(["-ec", &all]))
+    /// Runs `script` with `shell` inside this cgroup and returns its stdout.
+    pub fn run_script(&self, mut shell: Command, script: &str) -> Result<String> {
+        let full_script = format!("echo $$ > {}\n{script}", self.procs_file().display());
+        run_command(shell.args(["-ec", &full_script]))
     }
 
-    /// All processes in it and below it.
-    pub(crate) fn processes(&self) -> Vec<u32> {
-        let mut found = Vec::new();
-        let mut left = vec![self.0.clone()];
-        while let Some(dir) = left.pop() {
+    /// Returns the PIDs of all processes in this cgroup and its descendants.
+    pub(crate) fn list_pids(&self) -> Vec<u32> {
+        let mut pids = Vec::new();
+        let mut pending = vec![self.0.clone()];
+        while let Some(dir) = pending.pop() {
             let text = fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
-            found.extend(text.lines().filter_map(|it| it.parse::<u32>().ok()));
-            left.extend(children(&dir));
+            pids.extend(text.lines().filter_map(|line| line.parse::<u32>().ok()));
+            pending.extend(child_cgroups(&dir));
         }
-        found
+        pids
     }
 
-    /// Removes what a kubelet has made below it, once all processes in it are gone: a kubelet that
-    /// starts would take three seconds for each.
-    pub(crate) fn clear(&self) -> Result<()> {
-        until(PATIENCE, || match &self.processes()[..] {
+    /// Waits for all processes to exit, then removes the child cgroups that a kubelet created. A
+    /// restarting kubelet would otherwise spend three seconds on each stale cgroup.
+    pub(crate) fn remove_kubelet_cgroups(&self) -> Result<()> {
+        retry_until_ok(EXIT_TIMEOUT, || match &self.list_pids()[..] {
             [] => Ok(()),
-            left => {
-                let reason = format!("has processes: {left:?}");
+            pids => {
+                let reason = format!("has processes: {pids:?}");
                 Err(Error::new(self.0.display(), reason))
             }
         })?;
         let name = self.0.file_name().unwrap_or_default();
-        for root in roots()? {
-            let below = children(&root.join(name)).into_iter();
-            let mut made = below.filter(|it| !it.ends_with(LEAF));
-            made.try_for_each(|it| remove(&it))?;
+        for root in cgroup_mount_points()? {
+            let children = child_cgroups(&root.join(name)).into_iter();
+            let mut kubelet_cgroups = children.filter(|child| !child.ends_with(LEAF));
+            kubelet_cgroups.try_for_each(|child| remove_recursively(&child))?;
         }
         Ok(())
     }
 
-    /// The file that takes processes in.
-    pub fn procs(&self) -> PathBuf {
+    /// Returns the path of the `cgroup.procs` file through which a process joins this cgroup.
+    pub fn procs_file(&self) -> PathBuf {
         self.0.join(LEAF).join("cgroup.procs")
     }
 }
 
-/// Removes a cgroup with all that are below it, once their processes have ended.
-pub(crate) fn remove(path: &Path) -> Result<()> {
-    children(path).iter().try_for_each(|it| remove(it))?;
-    until(PATIENCE, || match fs::remove_dir(path) {
+/// Removes a cgroup and its descendants, retrying until their processes have exited.
+pub(crate) fn remove_recursively(path: &Path) -> Result<()> {
+    child_cgroups(path)
+        .iter()
+        .try_for_each(|child| remove_recursively(child))?;
+    retry_until_ok(EXIT_TIMEOUT, || match fs::remove_dir(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => {
             Err(Error::io(format!("removing {}", path.display()))(error))
         }
@@ -114,29 +118,31 @@ pub(crate) fn remove(path: &Path) -> Result<()> {
     })
 }
 
-fn children(path: &Path) -> Vec<PathBuf> {
+fn child_cgroups(path: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(path).into_iter().flatten().flatten();
-    let dirs = entries.filter(|it| it.file_type().is_ok_and(|it| it.is_dir()));
-    dirs.map(|it| it.path()).collect()
+    let dirs = entries.filter(|entry| entry.file_type().is_ok_and(|file_type| file_type.is_dir()));
+    dirs.map(|entry| entry.path()).collect()
 }
 
-/// Where cgroup2 is mounted, if it is.
-fn root() -> Result<Option<PathBuf>> {
-    Ok(mounted(|kind| kind == "cgroup2")?.into_iter().next())
+/// Returns the mount point of cgroup v2, or `None` if it is not mounted.
+fn cgroup2_mount_point() -> Result<Option<PathBuf>> {
+    Ok(find_mount_points(|fs_type| fs_type == "cgroup2")?
+        .into_iter()
+        .next())
 }
 
-/// Where hierarchies of any version are mounted.
-pub(crate) fn roots() -> Result<Vec<PathBuf>> {
-    mounted(|kind| kind.starts_with("cgroup"))
+/// Returns the mount points of all cgroup hierarchies, v1 and v2.
+pub(crate) fn cgroup_mount_points() -> Result<Vec<PathBuf>> {
+    find_mount_points(|fs_type| fs_type.starts_with("cgroup"))
 }
 
-fn mounted(of: impl Fn(&str) -> bool) -> Result<Vec<PathBuf>> {
+fn find_mount_points(matches_fs_type: impl Fn(&str) -> bool) -> Result<Vec<PathBuf>> {
     const MOUNTS: &str = "/proc/mounts";
     let mounts = fs::read_to_string(MOUNTS).map_err(Error::io(MOUNTS))?;
-    let places = mounts.lines().filter_map(|line| {
+    let mount_points = mounts.lines().filter_map(|line| {
         let mut fields = line.split_whitespace().skip(1);
-        let place = fields.next()?;
-        of(fields.next()?).then(|| PathBuf::from(place))
+        let mount_point = fields.next()?;
+        matches_fs_type(fields.next()?).then(|| PathBuf::from(mount_point))
     });
-    Ok(places.collect())
+    Ok(mount_points.collect())
 }

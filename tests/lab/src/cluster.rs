@@ -1,4 +1,5 @@
-//! A LAN with an agent on every node, and what can happen to a machine of it.
+//! A lab with an agent on every node, configured by manifest files, and the node failures that can
+//! be injected into it.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, Permissions};
@@ -17,51 +18,52 @@ use crate::manifests::{Manifests, Protocol, ServiceSpec, nodes_yaml};
 use crate::pod::Pod;
 use crate::topology::{PodRoutes, TUNNEL, Topology, UPLINK};
 
-/// Debian's place for the library that shows a process another time of day.
-const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1";
+/// Path of libfaketime on Debian. The library fakes the wall clock of a process.
+const LIBFAKETIME_PATH: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1";
 
-/// How long pods go on after their endpoints are gone, as with a pre-stop hook of Kubernetes.
-const GRACE: Duration = Duration::from_secs(1);
+/// Time for which pods keep serving after their endpoints are removed, as with a Kubernetes preStop
+/// hook.
+const TERMINATION_GRACE: Duration = Duration::from_secs(1);
 
-/// How to run the agents of a [`Cluster`].
+/// Options for the agents and Services of a [`Cluster`].
 #[derive(Clone, Debug)]
 pub struct ClusterOptions {
-    naru: PathBuf,
-    owner: OwnerChoice,
+    naru_binary: PathBuf,
+    vip_ownership: VipOwnership,
     services: Vec<ServiceSpec>,
-    args: Vec<String>,
-    clocks: bool,
-    without: Vec<String>,
+    agent_args: Vec<String>,
+    fake_clocks: bool,
+    absent_nodes: Vec<String>,
 }
 
-/// Who claims an address.
+/// Selects how the node that announces a VIP is chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OwnerChoice {
-    /// The nodes agree on it, by gossip with a key that is made for the lab.
+pub enum VipOwnership {
+    /// The nodes elect an owner by gossip, using a key generated for this lab.
     Elected,
-    /// The first node claims all, whatever happens: without membership.
-    First,
+    /// The first node announces all VIPs. Gossip is off, so there is no failover.
+    FirstNode,
 }
 
-/// How a machine is.
+/// The simulated power and network state of a lab machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Condition {
-    /// It runs and is heard.
+pub enum MachineState {
+    /// The machine is running and reachable.
     Up,
-    /// It has no power.
-    Off,
-    /// It hangs.
+    /// The machine is powered off.
+    PoweredOff,
+    /// The machine hangs: its links are up, but it sends and receives nothing.
     Frozen,
-    /// It runs, but the first client cannot reach it.
-    CutOff,
+    /// The machine is running, but the first client cannot reach it.
+    Unreachable,
 }
 
-/// A LAN with an agent on every node. Dropping it removes all of it.
+/// A lab with an agent on every node. Dropping this value stops the agents and removes the lab.
 #[derive(Debug)]
 pub struct Cluster {
-    // Agents end before the lab does.
+    // Fields drop in declaration order, so the agents stop before the lab is removed.
     agents: BTreeMap<String, Agent>,
-    conditions: Mutex<BTreeMap<String, Condition>>,
+    machine_states: Mutex<BTreeMap<String, MachineState>>,
     manifests: Manifests,
     services: Vec<ServiceSpec>,
     lab: Lab,
@@ -70,82 +72,97 @@ pub struct Cluster {
 // === impl ClusterOptions ===
 
 impl ClusterOptions {
-    /// Agents of this binary that elect owners, and [`tutorial_services`].
+    /// Creates options that run the given `naru` binary, elect VIP owners and serve
+    /// [`tutorial_services`].
     pub fn new(naru: impl Into<PathBuf>) -> Self {
         Self {
-            naru: naru.into(),
-            owner: OwnerChoice::Elected,
+            naru_binary: naru.into(),
+            vip_ownership: VipOwnership::Elected,
             services: tutorial_services().to_vec(),
-            args: Vec::new(),
-            clocks: false,
-            without: Vec::new(),
+            agent_args: Vec::new(),
+            fake_clocks: false,
+            absent_nodes: Vec::new(),
         }
     }
 
-    /// Who claims addresses.
+    /// Sets how the node that announces each VIP is chosen.
     #[must_use]
-    pub fn owner(self, owner: OwnerChoice) -> Self {
-        Self { owner, ..self }
+    pub fn with_vip_ownership(self, vip_ownership: VipOwnership) -> Self {
+        Self {
+            vip_ownership,
+            ..self
+        }
     }
 
-    /// Serves these, all of them by the pods whose app is `nest-server`.
+    /// Sets the Services to serve. The pods of the app `nest-server` are the backends of all of
+    /// them.
     #[must_use]
-    pub fn services(self, services: impl Into<Vec<ServiceSpec>>) -> Self {
+    pub fn with_services(self, services: impl Into<Vec<ServiceSpec>>) -> Self {
         let services = services.into();
         Self { services, ..self }
     }
 
-    /// Further arguments of `naru agent`, on every node.
+    /// Appends arguments to the `naru agent` command line on every node.
     #[must_use]
-    pub fn args<A: Into<String>>(mut self, args: impl IntoIterator<Item = A>) -> Self {
-        self.args.extend(args.into_iter().map(Into::into));
+    pub fn with_agent_args<A: Into<String>>(mut self, args: impl IntoIterator<Item = A>) -> Self {
+        self.agent_args.extend(args.into_iter().map(Into::into));
         self
     }
 
-    /// Gives every agent a time of day of its own, for [`Cluster::set_clock`].
+    /// Sets whether each agent gets a fake wall clock, which [`Cluster::set_clock_offset`]
+    /// requires.
     #[must_use]
-    pub fn clocks(self, clocks: bool) -> Self {
-        Self { clocks, ..self }
+    pub fn with_fake_clocks(self, fake_clocks: bool) -> Self {
+        Self {
+            fake_clocks,
+            ..self
+        }
     }
 
-    /// Leaves a node out of the cluster until it [joins](Cluster::join).
+    /// Keeps a node powered off and out of the manifests until [`Cluster::add_node`] adds it.
     #[must_use]
-    pub fn without(mut self, node: &str) -> Self {
-        self.without.push(node.to_owned());
+    pub fn without_node(mut self, node: &str) -> Self {
+        self.absent_nodes.push(node.to_owned());
         self
     }
 
-    fn agent(&self, lab: &Lab, manifests: &Manifests, key: &Path, node: &str) -> AgentOptions {
-        let options = AgentOptions::new(&self.naru).manifests(manifests);
-        let options = match self.owner {
-            OwnerChoice::Elected => options.arg("--gossip-key").arg(key),
-            OwnerChoice::First if lab.topology().nodes[0].name == node => options,
-            OwnerChoice::First => options.arg("--no-announce"),
+    fn build_agent_options(
+        &self,
+        lab: &Lab,
+        manifests: &Manifests,
+        key: &Path,
+        node: &str,
+    ) -> AgentOptions {
+        let options = AgentOptions::new(&self.naru_binary).with_manifests(manifests);
+        let options = match self.vip_ownership {
+            VipOwnership::Elected => options.arg("--gossip-key").arg(key),
+            VipOwnership::FirstNode if lab.topology().nodes[0].name == node => options,
+            VipOwnership::FirstNode => options.arg("--no-announce"),
         };
         let options = match lab.topology().pod_routes {
             PodRoutes::Lan | PodRoutes::Router => options,
-            // Pods of other nodes are behind the tunnel.
+            // Pods on other nodes are reached through the VXLAN device.
             PodRoutes::Vxlan => options.args(["--interface", UPLINK, "--interface", TUNNEL]),
         };
-        let options = options.args(&self.args);
-        if !self.clocks {
+        let options = options.args(&self.agent_args);
+        if !self.fake_clocks {
             return options;
         }
         options
-            .env("LD_PRELOAD", FAKETIME)
-            .env("FAKETIME_TIMESTAMP_FILE", clock(lab, node))
+            .env("LD_PRELOAD", LIBFAKETIME_PATH)
+            .env("FAKETIME_TIMESTAMP_FILE", clock_offset_path(lab, node))
             .env("FAKETIME_NO_CACHE", "1")
-            // Only the time of day jumps: no machine's monotonic clock ever does.
+            // Fake only the wall clock. A real monotonic clock never jumps.
             .env("FAKETIME_DONT_FAKE_MONOTONIC", "1")
     }
 }
 
-/// The tutorial's service over TCP, and the same address and port over UDP.
+/// Returns the tutorial's TCP Service and a UDP Service with the same VIP and port.
 pub fn tutorial_services() -> [ServiceSpec; 2] {
     let tcp = ServiceSpec::nest_server();
     let udp = ServiceSpec {
         name: "nest-datagrams".to_owned(),
-        ..tcp.clone().over(Protocol::Udp)
+        ..tcp.clone().with_protocol(Protocol::Udp)
     };
     [tcp, udp]
 }
@@ -153,245 +170,262 @@ pub fn tutorial_services() -> [ServiceSpec; 2] {
 // === impl Cluster ===
 
 impl Cluster {
-    /// Builds the LAN and starts the agents; returns when all of them are ready.
+    /// Builds the lab, starts an agent on every node, and waits until all agents are ready.
     pub fn start(topology: Topology, options: &ClusterOptions) -> Result<Self> {
-        if options.clocks && !can_fake_clocks() {
-            let what = format!("{FAKETIME} (`apt-get install libfaketime`)");
-            return Err(Error::new(what, "is not there"));
+        if options.fake_clocks && !can_fake_clocks() {
+            let subject = format!("{LIBFAKETIME_PATH} (`apt-get install libfaketime`)");
+            return Err(Error::new(subject, "is not installed"));
         }
         let lab = Lab::build(topology)?;
         let manifests = Manifests::create(lab.dir().join("manifests"))?;
         let key = lab.dir().join("gossip.key");
-        write_key(&key)?;
+        write_gossip_key(&key)?;
         let mut cluster = Self {
             agents: BTreeMap::new(),
-            conditions: Mutex::default(),
+            machine_states: Mutex::default(),
             manifests,
             services: options.services.clone(),
             lab,
         };
         for service in &options.services {
-            cluster.manifests.service(service)?;
+            cluster.manifests.write_service(service)?;
         }
-        let without: Vec<&str> = options.without.iter().map(String::as_str).collect();
-        cluster.describe(&without)?;
-        // One after the other: each keeps a core busy until the kernel has verified it.
+        let absent_nodes: Vec<&str> = options.absent_nodes.iter().map(String::as_str).collect();
+        cluster.write_nodes_and_endpoints(&absent_nodes)?;
+        // Start the agents sequentially, because each keeps a core busy while the kernel verifies
+        // its BPF programs.
         for node in cluster.lab.topology().nodes.clone() {
-            if options.clocks {
-                cluster.set_clock(&node.name, 0)?;
+            if options.fake_clocks {
+                cluster.set_clock_offset(&node.name, 0)?;
             }
-            let options = options.agent(&cluster.lab, &cluster.manifests, &key, &node.name);
-            let agent = cluster.lab.agent(&node.name, options)?;
+            let options =
+                options.build_agent_options(&cluster.lab, &cluster.manifests, &key, &node.name);
+            let agent = cluster.lab.start_agent(&node.name, options)?;
             cluster.agents.insert(node.name, agent);
         }
-        without.iter().try_for_each(|node| cluster.off(node))?;
+        absent_nodes
+            .iter()
+            .try_for_each(|node| cluster.power_off(node))?;
         Ok(cluster)
     }
 
-    /// The LAN.
+    /// Returns the lab that the cluster runs in.
     pub fn lab(&self) -> &Lab {
         &self.lab
     }
 
-    /// What all agents read.
+    /// Returns the manifest directory that all agents read.
     pub fn manifests(&self) -> &Manifests {
         &self.manifests
     }
 
-    /// What is served.
+    /// Returns the Services that the cluster was started with.
     pub fn services(&self) -> &[ServiceSpec] {
         &self.services
     }
 
-    /// The agent of a node.
+    /// Returns the agent of a node, or an error if there is no such node.
     pub fn agent(&self, node: &str) -> Result<&Agent> {
         let agent = self.agents.get(node);
-        let missing = || Error::new(node, format!("is none of {:?}", self.agents.keys()));
+        let missing = || {
+            Error::new(
+                node,
+                format!("is not one of the nodes {:?}", self.agents.keys()),
+            )
+        };
         agent.ok_or_else(missing)
     }
 
-    /// All agents, by the order of their nodes.
+    /// Returns all agents, sorted by node name.
     pub fn agents(&self) -> impl Iterator<Item = &Agent> {
         self.agents.values()
     }
 
-    /// How a machine is.
-    pub fn condition(&self, machine: &str) -> Condition {
-        let known = self.conditions().get(machine).copied();
-        known.unwrap_or(Condition::Up)
+    /// Returns the simulated state of a machine, which is `Up` unless a fault was injected.
+    pub fn machine_state(&self, machine: &str) -> MachineState {
+        let state = self.lock_machine_states().get(machine).copied();
+        state.unwrap_or(MachineState::Up)
     }
 
-    /// Takes a node's power away: nobody hears of it again, and its kernel forgets all.
-    /// Its cable has no carrier at the switch, as with a real one.
-    pub fn off(&self, node: &str) -> Result<()> {
-        let agent = self.becomes(node, Condition::Off)?;
-        // The cable first: what ends after that has no one to say goodbye to.
-        self.lab.cut(node)?;
+    /// Simulates a power failure: the node's switch port loses carrier, its agent and pods are
+    /// killed, and its BPF state is removed.
+    pub fn power_off(&self, node: &str) -> Result<()> {
+        let agent = self.set_machine_state(node, MachineState::PoweredOff)?;
+        // Unplug the cable first, so that the dying processes cannot notify their peers.
+        self.lab.unplug_cable(node)?;
         agent.kill()?;
-        self.pods_on(node).try_for_each(|pod| pod.kill())?;
+        self.pods_on_node(node).try_for_each(|pod| pod.kill())?;
         agent.detach()
     }
 
-    /// Switches a node on again: pods, cable, agent.
-    pub fn on(&self, node: &str) -> Result<()> {
-        self.power(node)?;
+    /// Powers a node on: starts its pods, plugs its cable in, and starts its agent.
+    pub fn power_on(&self, node: &str) -> Result<()> {
+        self.start_pods_and_link(node)?;
         self.agent(node)?.restart()
     }
 
-    /// What a node has before its agent runs: pods that serve, and a cable.
-    fn power(&self, node: &str) -> Result<()> {
+    /// Starts a node's pods and plugs its cable in, without starting its agent.
+    fn start_pods_and_link(&self, node: &str) -> Result<()> {
         self.agent(node)?;
-        self.pods_on(node).try_for_each(Pod::launch)?;
-        self.pods_on(node).try_for_each(Pod::wait_serving)?;
-        self.heal(node)
+        self.pods_on_node(node).try_for_each(Pod::spawn_server)?;
+        self.pods_on_node(node)
+            .try_for_each(Pod::wait_until_serving)?;
+        self.replug_cable(node)
     }
 
-    /// Has a node hang with its links up, as a virtual machine that is paused: nothing
-    /// comes out of it and nothing gets in, its processes stand still.
-    pub fn freeze(&self, node: &str) -> Result<()> {
-        let agent = self.becomes(node, Condition::Frozen)?;
-        self.lab.block(node)?;
+    /// Makes a node hang like a paused virtual machine: its links stay up, its traffic is dropped,
+    /// and its processes get SIGSTOP.
+    pub fn freeze_node(&self, node: &str) -> Result<()> {
+        let agent = self.set_machine_state(node, MachineState::Frozen)?;
+        self.lab.block_traffic(node)?;
         agent.pause()?;
-        self.pods_on(node).try_for_each(|pod| pod.pause())
+        self.pods_on_node(node).try_for_each(|pod| pod.pause())
     }
 
-    /// Lets a node that hangs go on where it was. Its kernel answers again before any of
+    /// Resumes a frozen node. Its traffic is unblocked first, so its kernel responds before any of
     /// its processes runs.
-    pub fn thaw(&self, node: &str) -> Result<()> {
-        let agent = self.becomes(node, Condition::Up)?;
-        self.lab.unblock(node)?;
+    pub fn thaw_node(&self, node: &str) -> Result<()> {
+        let agent = self.set_machine_state(node, MachineState::Up)?;
+        self.lab.unblock_traffic(node)?;
         agent.resume()?;
-        self.pods_on(node).try_for_each(|pod| pod.resume())
+        self.pods_on_node(node).try_for_each(|pod| pod.resume())
     }
 
-    /// Pulls a node's cable.
-    pub fn cut(&self, node: &str) -> Result<()> {
-        self.becomes(node, Condition::CutOff)?;
-        self.lab.cut(node)
+    /// Unplugs a node's cable and marks the node as unreachable.
+    pub fn unplug_cable(&self, node: &str) -> Result<()> {
+        self.set_machine_state(node, MachineState::Unreachable)?;
+        self.lab.unplug_cable(node)
     }
 
-    /// Plugs a node's cable in.
-    pub fn heal(&self, node: &str) -> Result<()> {
-        self.becomes(node, Condition::Up)?;
-        self.lab.heal(node)
+    /// Plugs a node's cable back in and marks the node as up.
+    pub fn replug_cable(&self, node: &str) -> Result<()> {
+        self.set_machine_state(node, MachineState::Up)?;
+        self.lab.replug_cable(node)
     }
 
-    /// Splits the LAN: one node, with the last of several clients, on one side, everybody
-    /// else on the other.
-    pub fn split_off(&self, node: &str) -> Result<()> {
-        self.becomes(node, Condition::CutOff)?;
+    /// Partitions the LAN, with `node` on one side and all other machines on the other. If there
+    /// are several clients, the last client is on the side of `node`.
+    pub fn partition_node(&self, node: &str) -> Result<()> {
+        self.set_machine_state(node, MachineState::Unreachable)?;
         let topology = self.lab.topology();
-        let last = topology.clients.iter().skip(1).next_back();
-        let far = |it: &&str| *it == node || last.is_some_and(|last| last.name == *it);
+        let last_client = topology.clients.iter().skip(1).next_back();
+        let is_isolated = |machine: &&str| {
+            *machine == node || last_client.is_some_and(|last| last.name == *machine)
+        };
         let machines = topology.machines().map(|(name, _)| name);
-        let (there, here): (Vec<&str>, Vec<&str>) = machines.partition(far);
-        self.lab.split(&[&here, &there])
+        let (isolated, remaining): (Vec<&str>, Vec<&str>) = machines.partition(is_isolated);
+        self.lab.partition_network(&[&remaining, &isolated])
     }
 
-    /// Undoes [`split_off`](Self::split_off).
-    pub fn unite(&self, node: &str) -> Result<()> {
-        self.becomes(node, Condition::Up)?;
-        self.lab.unite()
+    /// Removes the partition that [`partition_node`](Self::partition_node) created.
+    pub fn heal_partition(&self, node: &str) -> Result<()> {
+        self.set_machine_state(node, MachineState::Up)?;
+        self.lab.heal_partition()
     }
 
-    /// Adds a node that was left out: its power, its Node object and endpoints, its agent.
-    pub fn join(&self, node: &str) -> Result<()> {
-        let off = |it: &&str| *it != node && self.condition(it) == Condition::Off;
+    /// Adds an absent node to the cluster: powers it on, writes its Node object and endpoints, and
+    /// starts its agent.
+    pub fn add_node(&self, node: &str) -> Result<()> {
+        let is_absent =
+            |name: &&str| *name != node && self.machine_state(name) == MachineState::PoweredOff;
         let nodes = self.lab.topology().nodes.iter();
-        let without: Vec<&str> = nodes.map(|it| &*it.name).filter(off).collect();
-        // An endpoint is one once its pod serves.
-        self.power(node)?;
-        self.describe(&without)?;
+        let absent_nodes: Vec<&str> = nodes.map(|node| &*node.name).filter(is_absent).collect();
+        // Publish the endpoints only after their pods are serving.
+        self.start_pods_and_link(node)?;
+        self.write_nodes_and_endpoints(&absent_nodes)?;
         self.agent(node)?.restart()
     }
 
-    /// Undoes [`join`](Self::join), in the order of a planned removal: its endpoints go, its
-    /// pods have a moment to end, its agent stops, its power goes.
-    pub fn leave(&self, node: &str) -> Result<()> {
-        self.describe(&[node])?;
-        sleep(GRACE);
+    /// Removes a node gracefully: removes its Node object and endpoints, waits for a grace period,
+    /// stops its agent, and powers it off. Reverses [`add_node`](Self::add_node).
+    pub fn remove_node(&self, node: &str) -> Result<()> {
+        self.write_nodes_and_endpoints(&[node])?;
+        sleep(TERMINATION_GRACE);
         self.agent(node)?.stop()?;
-        self.off(node)
+        self.power_off(node)
     }
 
-    /// Shows a node's agent another time of day, so many seconds from the true one, where
-    /// [`ClusterOptions::clocks`] was asked for.
-    pub fn set_clock(&self, node: &str, offset: i64) -> Result<()> {
-        let path = clock(&self.lab, node);
-        let draft = path.with_extension("clock.draft");
-        fs::write(&draft, format!("{offset:+}\n")).map_err(Error::io(draft.display()))?;
-        // At once: half a number is a time as well.
-        fs::rename(&draft, &path).map_err(Error::io(path.display()))
+    /// Offsets the wall clock of a node's agent from the real time by `offset_secs` seconds.
+    /// Requires [`ClusterOptions::with_fake_clocks`].
+    pub fn set_clock_offset(&self, node: &str, offset_secs: i64) -> Result<()> {
+        let path = clock_offset_path(&self.lab, node);
+        let temp_path = path.with_extension("clock.draft");
+        fs::write(&temp_path, format!("{offset_secs:+}\n"))
+            .map_err(Error::io(temp_path.display()))?;
+        // Replace the file atomically, because a partly written number would also be a valid
+        // offset.
+        fs::rename(&temp_path, &path).map_err(Error::io(path.display()))
     }
 
-    /// Who answers for an address on the LAN just now, as the first client sees it.
-    pub fn owners(&self, address: Ipv4Addr) -> Result<Vec<String>> {
+    /// Sends ARP probes for `address` from the first client, and returns the names of the nodes
+    /// that replied.
+    pub fn probe_arp_responders(&self, address: Ipv4Addr) -> Result<Vec<String>> {
         let client = &self.lab.topology().clients[0].name;
-        let patience = Duration::from_millis(150);
-        self.lab.owners(client, address, patience)
+        let duration = Duration::from_millis(150);
+        self.lab.probe_arp_responders(client, address, duration)
     }
 
-    /// Ends all agents at once, then removes the lab.
+    /// Kills all agents, then removes the lab.
     pub fn teardown(self) -> Result<()> {
         let Self { agents, lab, .. } = self;
         drop(agents);
         lab.teardown()
     }
 
-    /// Writes the Node objects and the endpoints, without some nodes.
-    fn describe(&self, without: &[&str]) -> Result<()> {
+    /// Writes the Node objects and EndpointSlices, omitting `absent_nodes` and their pods.
+    fn write_nodes_and_endpoints(&self, absent_nodes: &[&str]) -> Result<()> {
         let topology = self.lab.topology();
-        let nodes = nodes_yaml(topology, without);
-        self.manifests.write("nodes.yaml", &nodes)?;
+        let nodes = nodes_yaml(topology, absent_nodes);
+        self.manifests.write_file("nodes.yaml", &nodes)?;
         for service in &self.services {
-            let pods = topology.pods_of("nest-server");
-            let pods = pods.filter(|pod| !without.contains(&&*pod.node));
-            self.manifests.endpoints(service, pods)?;
+            let pods = topology.pods_of_app("nest-server");
+            let pods = pods.filter(|pod| !absent_nodes.contains(&&*pod.node));
+            self.manifests.write_endpoints(service, pods)?;
         }
         Ok(())
     }
 
-    fn pods_on<'a>(&'a self, node: &'a str) -> impl Iterator<Item = &'a Pod> {
+    fn pods_on_node<'a>(&'a self, node: &'a str) -> impl Iterator<Item = &'a Pod> {
         let pods = self.lab.pods().iter();
         pods.filter(move |pod| pod.spec().node == node)
     }
 
-    /// Notes how a node is from now on; gives its agent.
-    fn becomes(&self, node: &str, condition: Condition) -> Result<&Agent> {
+    /// Records the new state of a node and returns the node's agent.
+    fn set_machine_state(&self, node: &str, state: MachineState) -> Result<&Agent> {
         let agent = self.agent(node)?;
-        self.conditions().insert(node.to_owned(), condition);
+        self.lock_machine_states().insert(node.to_owned(), state);
         Ok(agent)
     }
 
-    fn conditions(&self) -> MutexGuard<'_, BTreeMap<String, Condition>> {
-        let conditions = self.conditions.lock();
-        conditions.unwrap_or_else(PoisonError::into_inner)
+    fn lock_machine_states(&self) -> MutexGuard<'_, BTreeMap<String, MachineState>> {
+        let states = self.machine_states.lock();
+        states.unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Whether agents can be shown another time of day on this machine.
+/// Returns whether libfaketime is installed on the host.
 pub fn can_fake_clocks() -> bool {
-    Path::new(FAKETIME).is_file()
+    Path::new(LIBFAKETIME_PATH).is_file()
 }
 
-/// Where an agent's time of day stands.
-fn clock(lab: &Lab, node: &str) -> PathBuf {
+/// Returns the path of the file from which libfaketime reads the clock offset of a node's agent.
+fn clock_offset_path(lab: &Lab, node: &str) -> PathBuf {
     lab.dir().join(format!("{node}.clock"))
 }
 
-/// A key that nobody else has, readable by root alone.
-pub(crate) fn write_key(path: &Path) -> Result<()> {
+/// Writes a random 32-byte gossip key in hex to a file that only its owner can read.
+pub(crate) fn write_gossip_key(path: &Path) -> Result<()> {
     let mut bytes = [0; 32];
     File::open("/dev/urandom")
         .and_then(|mut source| source.read_exact(&mut bytes))
         .map_err(Error::io("/dev/urandom"))?;
     let text = bytes.map(|byte| format!("{byte:02x}")).concat() + "\n";
-    write_private(path, &text)
+    write_private_file(path, &text)
 }
 
-/// Writes a file that its owner alone may read.
-pub(crate) fn write_private(path: &Path, text: &str) -> Result<()> {
-    let failed = || Error::io(path.display());
-    fs::write(path, text).map_err(failed())?;
-    fs::set_permissions(path, Permissions::from_mode(0o600)).map_err(failed())
+/// Writes a file and sets its mode to 0600.
+pub(crate) fn write_private_file(path: &Path, text: &str) -> Result<()> {
+    let io_error = || Error::io(path.display());
+    fs::write(path, text).map_err(io_error())?;
+    fs::set_permissions(path, Permissions::from_mode(0o600)).map_err(io_error())
 }

@@ -1,5 +1,5 @@
-//! A real control plane on a machine of the lab: etcd, Kubernetes' API server, controllers and
-//! scheduler, each a program of that name in one directory.
+//! Runs a real Kubernetes control plane on a lab machine: etcd, kube-apiserver,
+//! kube-controller-manager and kube-scheduler. All binaries come from one directory.
 
 use std::{
     fs,
@@ -12,171 +12,198 @@ use std::{
 use ipnet::Ipv4Net;
 
 use crate::{
-    cluster::write_private,
+    cluster::write_private_file,
     error::{Error, Result},
-    ip_families::{IpFamilies, listed},
+    ip_families::{IpFamilies, join_with_commas},
     netns::NetNs,
     process::Process,
 };
 
-/// How long a part of it may take to be ready: seconds of one core, which others may want.
-const START: Duration = Duration::from_secs(120);
-/// The port of the API server.
-pub(crate) const PORT: u16 = 6443;
-/// By which tokens of service accounts are signed.
-const KEY: &str = "service-accounts.key";
-/// By which servers behind the API server know it, such as metrics-server.
-const PROXY: &str = "front-proxy";
-/// Whence Services have their cluster IPs.
-pub(crate) const SERVICES: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 96, 0, 0), 16);
-/// A node that was silent for so long is gone, and its pods are made elsewhere after this many
-/// seconds: minutes by default, which nobody waits for in a lab.
-const SILENT: &str = "10s";
-const TOLERATED: u32 = 2;
+/// Timeout for the API server to become ready. Startup needs several seconds of CPU time, and other
+/// tests may compete for the CPU.
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+/// The HTTPS port of the API server.
+pub(crate) const API_SERVER_PORT: u16 = 6443;
+/// File name of the private key that signs ServiceAccount tokens.
+const SIGNING_KEY: &str = "service-accounts.key";
+/// Common name and file stem of the client certificate that the API server presents to aggregated
+/// API servers, such as metrics-server.
+const FRONT_PROXY: &str = "front-proxy";
+/// The range from which cluster IPs are allocated.
+pub(crate) const SERVICE_CIDR: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 96, 0, 0), 16);
+/// A node without heartbeats for `NODE_GRACE_PERIOD` is marked unreachable, and its pods are
+/// evicted `TOLERATION_SECS` later. The Kubernetes defaults add up to minutes, which is too slow
+/// for tests.
+const NODE_GRACE_PERIOD: &str = "10s";
+const TOLERATION_SECS: u32 = 2;
 
-/// A control plane. Dropping it ends it.
+/// A running Kubernetes control plane. Dropping this value kills its processes.
 #[derive(Debug)]
 pub struct ControlPlane {
-    programs: PathBuf,
+    binary_dir: PathBuf,
     namespace: NetNs,
     address: IpAddr,
     families: IpFamilies,
-    dir: PathBuf,
-    /// The controllers, the scheduler, and last the API server.
-    running: Mutex<Vec<Process>>,
+    data_dir: PathBuf,
+    /// The kube-controller-manager, kube-scheduler and kube-apiserver processes, in the order in
+    /// which they are killed.
+    processes: Mutex<Vec<Process>>,
     _etcd: Process,
 }
 
 impl ControlPlane {
-    /// Starts it in a namespace that has this address on the LAN, for a cluster of these families, with its files in `dir`; returns
-    /// when it answers. Its parts and `kubectl` are in the directory `programs`.
+    /// Starts the control plane and waits until the API server is ready.
+    ///
+    /// `address` is the LAN address of `namespace`, and `families` are the cluster's IP families.
+    /// `binary_dir` holds the component binaries and `kubectl`. Data, keys and logs are written to
+    /// `dir`.
     ///
     /// # Errors
-    /// Where a part of it does not start, with the end of what it said.
+    /// Returns an error with the tail of the component's log if a component fails to start.
     pub fn start(
-        programs: &Path,
+        binary_dir: &Path,
         namespace: NetNs,
         address: Ipv4Addr,
         families: IpFamilies,
         dir: &Path,
     ) -> Result<Self> {
-        let address = families.primary(address);
+        let address = families.primary_address(address);
         fs::create_dir_all(dir).map_err(Error::io(dir.display()))?;
-        write_identities(dir, address)?;
+        write_admin_credentials(dir, address)?;
         let files = dir.display();
-        namespace.sh(&format!(
-            "openssl genrsa -out {files}/{KEY} 2048
+        namespace.run_shell(&format!(
+            "openssl genrsa -out {files}/{SIGNING_KEY} 2048
              openssl req -x509 -newkey rsa:2048 -nodes -days 30 -subj /CN=front-proxy \
-                 -keyout {files}/{PROXY}.key -out {files}/{PROXY}.crt 2>&1"
+                 -keyout {files}/{FRONT_PROXY}.key -out {files}/{FRONT_PROXY}.crt 2>&1"
         ))?;
         let args = format!("--data-dir {files}/etcd --log-level=warn");
-        let plane = Self {
-            _etcd: part(programs, &namespace, dir, "etcd", &args)?,
-            programs: programs.to_owned(),
+        let control_plane = Self {
+            _etcd: spawn_component(binary_dir, &namespace, dir, "etcd", &args)?,
+            binary_dir: binary_dir.to_owned(),
             namespace,
             address,
             families,
-            dir: dir.to_owned(),
-            running: Mutex::default(),
+            data_dir: dir.to_owned(),
+            processes: Mutex::default(),
         };
-        plane.start_server()?;
-        Ok(plane)
+        control_plane.start_api_server()?;
+        Ok(control_plane)
     }
 
-    /// The file by which the one who may do everything reaches the API server.
-    pub fn kubeconfig(&self) -> PathBuf {
-        self.dir.join("admin.kubeconfig")
+    /// Returns the path of the cluster administrator's kubeconfig.
+    pub fn kubeconfig_path(&self) -> PathBuf {
+        self.data_dir.join("admin.kubeconfig")
     }
 
-    /// Runs `kubectl` as the one who may do everything; gives what it printed.
+    /// Runs `kubectl` as the cluster administrator and returns its stdout.
     pub fn kubectl(&self, args: &[&str]) -> Result<String> {
-        self.with_kubectl(|program, config| {
+        self.with_kubectl_paths(|program, config| {
             let args = [&["--kubeconfig", config], args].concat();
             self.namespace.run(program, &args)
         })
     }
 
-    /// `kubectl apply -f -` of these objects.
-    pub fn apply(&self, yaml: &str) -> Result<String> {
-        self.with_kubectl(|program, config| {
+    /// Applies YAML manifests with `kubectl apply -f -`.
+    pub fn apply_yaml(&self, yaml: &str) -> Result<String> {
+        self.with_kubectl_paths(|program, config| {
             let args = ["--kubeconfig", config, "apply", "-f", "-"];
-            self.namespace.feed(program, &args, yaml)
+            self.namespace.run_with_stdin(program, &args, yaml)
         })
     }
 
-    fn with_kubectl<T>(&self, run: impl FnOnce(&str, &str) -> T) -> T {
-        let program = self.programs.join("kubectl").display().to_string();
-        run(&program, &self.kubeconfig().display().to_string())
+    fn with_kubectl_paths<T>(&self, run: impl FnOnce(&str, &str) -> T) -> T {
+        let program = self.binary_dir.join("kubectl").display().to_string();
+        run(&program, &self.kubeconfig_path().display().to_string())
     }
 
-    /// Ends the API server at once; whoever asks is refused by the machine. The controllers and
-    /// the scheduler end with it, as they do where they have lost their leases.
-    pub fn stop_server(&self) {
-        self.set(Vec::new());
+    /// Kills the API server, so that connections to it are refused. Also kills the controller
+    /// manager and the scheduler, which in a real cluster exit when they lose their leases.
+    pub fn stop_api_server(&self) {
+        self.replace_processes(Vec::new());
     }
 
-    /// Starts it again, and them; returns when it answers.
-    pub fn start_server(&self) -> Result<()> {
-        let (address, dir) = (self.address, self.dir.display());
-        let services = listed(&self.families.nets(SERVICES));
-        let part = |name, args: &str| part(&self.programs, &self.namespace, &self.dir, name, args);
+    /// Starts the API server, waits until it is ready, then starts the controller manager and the
+    /// scheduler.
+    pub fn start_api_server(&self) -> Result<()> {
+        let (address, dir) = (self.address, self.data_dir.display());
+        let services = join_with_commas(&self.families.map_subnet(SERVICE_CIDR));
+        let spawn = |name, args: &str| {
+            spawn_component(
+                &self.binary_dir,
+                &self.namespace,
+                &self.data_dir,
+                name,
+                args,
+            )
+        };
         let server = format!(
             "--etcd-servers=http://127.0.0.1:2379 --bind-address {address} \
-             --advertise-address {address} --secure-port {PORT} --cert-dir {dir} \
+             --advertise-address {address} --secure-port {API_SERVER_PORT} --cert-dir {dir} \
              --token-auth-file {dir}/tokens.csv --authorization-mode=RBAC --allow-privileged \
              --service-cluster-ip-range {services} \
              --service-account-issuer=https://kubernetes.default.svc \
-             --service-account-signing-key-file {dir}/{KEY} \
-             --service-account-key-file {dir}/{KEY} \
-             --default-not-ready-toleration-seconds {TOLERATED} \
-             --default-unreachable-toleration-seconds {TOLERATED} \
+             --service-account-signing-key-file {dir}/{SIGNING_KEY} \
+             --service-account-key-file {dir}/{SIGNING_KEY} \
+             --default-not-ready-toleration-seconds {TOLERATION_SECS} \
+             --default-unreachable-toleration-seconds {TOLERATION_SECS} \
              --kubelet-preferred-address-types=InternalIP \
-             --client-ca-file {dir}/{PROXY}.crt --requestheader-client-ca-file {dir}/{PROXY}.crt \
-             --requestheader-allowed-names={PROXY} \
-             --proxy-client-cert-file {dir}/{PROXY}.crt --proxy-client-key-file {dir}/{PROXY}.key \
+             --client-ca-file {dir}/{FRONT_PROXY}.crt --requestheader-client-ca-file {dir}/{FRONT_PROXY}.crt \
+             --requestheader-allowed-names={FRONT_PROXY} \
+             --proxy-client-cert-file {dir}/{FRONT_PROXY}.crt --proxy-client-key-file {dir}/{FRONT_PROXY}.key \
              --requestheader-username-headers=X-Remote-User \
              --requestheader-group-headers=X-Remote-Group \
              --requestheader-extra-headers-prefix=X-Remote-Extra-"
         );
-        // It is on no network of the cluster's Services: it asks their endpoints. What it has in
-        // hand when it is asked to end is not waited for.
+        // The API server cannot reach cluster IPs, so it connects directly to the endpoints of
+        // aggregated APIs. On shutdown it does not wait for requests in flight.
         let server = server + " --enable-aggregator-routing=true --shutdown-delay-duration=0s";
-        let server = part("kube-apiserver", &server)?;
-        server.wait_ready(START, || self.kubectl(&["get", "--raw=/readyz"]).map(drop))?;
+        let server = spawn("kube-apiserver", &server)?;
+        server.wait_ready(START_TIMEOUT, || {
+            self.kubectl(&["get", "--raw=/readyz"]).map(drop)
+        })?;
 
         let scheduler = format!("--kubeconfig {dir}/admin.kubeconfig --leader-elect=false");
-        // With an autoscaler that nobody needs to wait for.
+        // Short periods make the HorizontalPodAutoscaler react within seconds.
         let controllers = format!(
-            "{scheduler} --service-account-private-key-file {dir}/{KEY} \
+            "{scheduler} --service-account-private-key-file {dir}/{SIGNING_KEY} \
              --root-ca-file {dir}/apiserver.crt --node-monitor-period=1s \
-             --node-monitor-grace-period {SILENT} \
+             --node-monitor-grace-period {NODE_GRACE_PERIOD} \
              --horizontal-pod-autoscaler-sync-period=1s \
              --horizontal-pod-autoscaler-cpu-initialization-period=1s \
              --horizontal-pod-autoscaler-initial-readiness-delay=1s"
         );
-        let controllers = part("kube-controller-manager", &controllers)?;
-        self.set(vec![
+        let controllers = spawn("kube-controller-manager", &controllers)?;
+        self.replace_processes(vec![
             controllers,
-            part("kube-scheduler", &scheduler)?,
+            spawn("kube-scheduler", &scheduler)?,
             server,
         ]);
         Ok(())
     }
 
-    fn set(&self, running: Vec<Process>) {
-        let mut now = self.running.lock().unwrap_or_else(PoisonError::into_inner);
-        *now = running;
+    fn replace_processes(&self, processes: Vec<Process>) {
+        let mut current = self
+            .processes
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        *current = processes;
     }
 }
 
-fn part(programs: &Path, namespace: &NetNs, dir: &Path, name: &str, args: &str) -> Result<Process> {
-    let program = programs.join(name).display().to_string();
+fn spawn_component(
+    binary_dir: &Path,
+    namespace: &NetNs,
+    dir: &Path,
+    name: &str,
+    args: &str,
+) -> Result<Process> {
+    let program = binary_dir.join(name).display().to_string();
     let args: Vec<&str> = args.split(' ').collect();
-    namespace.start(&program, &args, &dir.join(format!("{name}.log")))
+    namespace.spawn_process(&program, &args, &dir.join(format!("{name}.log")))
 }
 
-/// Who may ask, and how: one who may do everything.
-fn write_identities(dir: &Path, address: IpAddr) -> Result<()> {
+/// Writes the administrator's kubeconfig and the API server's static token file.
+fn write_admin_credentials(dir: &Path, address: IpAddr) -> Result<()> {
     let authority = dir.join("apiserver.crt");
     let config = format!(
         "apiVersion: v1
@@ -187,10 +214,10 @@ users: [{{name: admin, user: {{token: lab-admin-token}}}}]
 contexts: [{{name: lab, context: {{cluster: lab, user: admin}}}}]
 current-context: lab
 ",
-        SocketAddr::from((address, PORT)),
+        SocketAddr::from((address, API_SERVER_PORT)),
         authority.display(),
     );
-    write_private(&dir.join("admin.kubeconfig"), &config)?;
+    write_private_file(&dir.join("admin.kubeconfig"), &config)?;
     let tokens = "lab-admin-token,admin,admin,system:masters\n";
-    write_private(&dir.join("tokens.csv"), tokens)
+    write_private_file(&dir.join("tokens.csv"), tokens)
 }

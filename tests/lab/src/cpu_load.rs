@@ -1,27 +1,29 @@
-//! Work that keeps all cores busy, for as long as it is wanted and no longer.
+//! Generates CPU load on all cores.
 
 use std::hint::spin_loop;
 use std::sync::Arc;
 use std::thread::{self, available_parallelism};
 
-/// A thread on every core that never rests, until this is dropped.
+/// One busy-looping thread per CPU core. The threads exit when this value is dropped.
 #[derive(Debug)]
-pub struct Burners {
-    _wanted: Arc<()>,
+pub struct CpuBurners {
+    _keep_running: Arc<()>,
 }
 
-impl Burners {
-    /// One for each core.
+impl CpuBurners {
+    /// Spawns one busy-looping thread per CPU core.
     pub fn start() -> Self {
-        let wanted = Arc::new(());
+        let keep_running = Arc::new(());
         for _ in 0..available_parallelism().map_or(2, usize::from) {
-            let wanted = Arc::downgrade(&wanted);
+            let keep_running = Arc::downgrade(&keep_running);
             thread::spawn(move || {
-                while wanted.strong_count() > 0 {
+                while keep_running.strong_count() > 0 {
                     spin_loop();
                 }
             });
         }
-        Self { _wanted: wanted }
+        Self {
+            _keep_running: keep_running,
+        }
     }
 }

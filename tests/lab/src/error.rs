@@ -1,71 +1,71 @@
-//! What can go wrong in a lab; each error names the object and, where there is one,
-//! the remedy.
+//! The lab's error type. Each error names the affected object and, if known, the remedy.
 
 use std::fmt::Display;
 use std::io;
 
-/// The result of what a lab does.
+/// The result of a lab operation.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// Why the lab could not do what was asked.
+/// The reason why a lab operation failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// Namespaces need root.
-    #[error("a lab makes network namespaces, which needs root: run it through sudo")]
+    /// The process is not root, so it cannot create network namespaces.
+    #[error("a lab creates network namespaces, which needs root: run it through sudo")]
     NotRoot,
-    /// A tool could not be started at all.
-    #[error("`{command}` could not be started: {source}{remedy}")]
-    Start {
-        /// The command line.
+    /// An external command could not be spawned.
+    #[error("`{command}` could not be started: {source}{install_hint}")]
+    Spawn {
+        /// The command line that could not be spawned.
         command: String,
-        /// What the system said.
+        /// The error from the operating system.
         source: io::Error,
-        /// What to install, with a leading separator; empty where unknown.
-        remedy: String,
+        /// A hint on which package to install, with a leading separator. Empty if the package is
+        /// unknown.
+        install_hint: String,
     },
-    /// A tool ran and failed.
+    /// An external command exited with a failure status.
     #[error("`{command}` failed ({status}): {stderr}")]
-    Command {
-        /// The command line, with the failing line of a batch.
+    CommandFailed {
+        /// The command line, followed by the failing input line if the command ran a batch.
         command: String,
-        /// How it ended.
+        /// The command's exit status.
         status: String,
-        /// What it said.
+        /// The command's standard error output.
         stderr: String,
     },
-    /// A file or a system call.
-    #[error("{what}: {source}")]
+    /// A file operation or system call failed.
+    #[error("{context}: {source}")]
     Io {
-        /// What was being done, and to what.
-        what: String,
-        /// What the system said.
+        /// The operation or path that failed.
+        context: String,
+        /// The error from the operating system.
         source: io::Error,
     },
-    /// A part of the lab that is not there, or does not do what it should.
-    #[error("{what}: {reason}")]
-    Part {
-        /// The pod, agent, control plane or address.
-        what: String,
-        /// What is wrong, with the end of a log where that helps.
+    /// A lab component is missing or does not behave as expected.
+    #[error("{subject}: {reason}")]
+    Component {
+        /// The name of the affected pod, agent, control plane or address.
+        subject: String,
+        /// A description of the problem, with the tail of a log if that helps.
         reason: String,
     },
 }
 
 impl Error {
-    /// An error of a part of the lab.
-    pub(crate) fn new(what: impl Display, reason: impl Display) -> Self {
-        Self::Part {
-            what: what.to_string(),
+    /// Creates an error about a lab component.
+    pub(crate) fn new(subject: impl Display, reason: impl Display) -> Self {
+        Self::Component {
+            subject: subject.to_string(),
             reason: reason.to_string(),
         }
     }
 
-    /// For `map_err`: an error of the system together with what was being done.
-    pub(crate) fn io<E: Into<io::Error>>(what: impl Display) -> impl FnOnce(E) -> Self {
-        let what = what.to_string();
+    /// Returns a closure for `map_err` that wraps an I/O error together with `context`.
+    pub(crate) fn io<E: Into<io::Error>>(context: impl Display) -> impl FnOnce(E) -> Self {
+        let context = context.to_string();
         move |source| Self::Io {
-            what,
+            context,
             source: source.into(),
         }
     }

@@ -1,9 +1,9 @@
-//! SIGINT and SIGTERM: whatever the lab is doing, it is taken down before the process
-//! ends.
+//! Removes all labs of this process on SIGINT or SIGTERM, before the process exits.
 //!
-//! A thread waits for the signals. It cannot stop the others, so everything that makes
-//! a namespace or a process holds the [gate](gate::hold) while it does; the thread closes the gate
-//! for good, removes what the process's labs have made, and exits.
+//! A dedicated thread waits for the signals. It cannot stop the other threads, so code that creates
+//! a namespace or a process holds the [cleanup lock](cleanup_lock::block_cleanup) in shared mode.
+//! The signal thread takes the lock exclusively, removes the labs' resources, and exits the
+//! process.
 
 use std::sync::Once;
 use std::thread;
@@ -13,24 +13,24 @@ use signal_hook::iterator::Signals;
 
 use crate::{cleanup_lock, registry};
 
-/// The exit code after an interrupt, as shells report it for SIGINT.
+/// The exit code after an interrupt: 128 + SIGINT, as shells report it.
 pub const EXIT_CODE: i32 = 130;
 
-/// Starts the thread that waits for the signals; once for the process.
-pub(crate) fn watch() {
+/// Starts the signal-handling thread. Only the first call in a process has an effect.
+pub(crate) fn install_signal_handler() {
     static STARTED: Once = Once::new();
     STARTED.call_once(|| match Signals::new([SIGINT, SIGTERM]) {
-        Ok(signals) => drop(thread::spawn(move || clean_after(signals))),
+        Ok(signals) => drop(thread::spawn(move || clean_up_on_signal(signals))),
         Err(error) => {
-            eprintln!("lab: {error}; after an interrupt the next lab cleans up");
+            eprintln!("lab: {error}; cannot handle signals, so the next lab will clean up after an interrupt");
         }
     });
 }
 
-fn clean_after(mut signals: Signals) {
+fn clean_up_on_signal(mut signals: Signals) {
     signals.forever().next();
-    let _closed = cleanup_lock::close();
+    let _guard = cleanup_lock::block_resource_creation();
     eprintln!("\nlab: interrupted, cleaning up");
-    registry::clean_all();
+    registry::remove_all_own_labs();
     std::process::exit(EXIT_CODE);
 }

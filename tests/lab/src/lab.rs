@@ -1,4 +1,4 @@
-//! A running lab: what is in it, and its end.
+//! A running lab: its namespaces and pods, and their setup and teardown.
 
 pub(crate) mod lan;
 mod vxlan;
@@ -18,150 +18,159 @@ use crate::pod::Pod;
 use crate::registry::{self, LabId};
 use crate::topology::Topology;
 
-/// A running lab. Dropping it removes it; [`teardown`](Self::teardown) also says whether
-/// that went well.
+/// A running lab of network namespaces. Dropping this value removes the lab;
+/// [`teardown`](Self::teardown) does the same and returns any error.
 #[derive(Debug)]
 pub struct Lab {
     topology: Topology,
-    // Pods end before the namespaces that they are in go.
+    // Fields drop in declaration order, so the pods stop before their namespaces are removed.
     pods: Vec<Pod>,
     namespaces: BTreeMap<String, NetNs>,
-    program: PathBuf,
+    lab_binary: PathBuf,
     id: LabId,
 }
 
 impl Lab {
-    /// Builds the LAN and starts its pods; returns when all of them serve.
+    /// Creates the namespaces and links of `topology`, starts its pods, and waits until all pods
+    /// are serving.
     pub fn build(topology: Topology) -> Result<Self> {
-        topology.check()?;
+        topology.validate()?;
         if !geteuid().is_root() {
             return Err(Error::NotRoot);
         }
-        let program = own_program()?;
-        interrupt::watch();
-        registry::sweep()?;
-        let id = LabId::claim()?;
+        let program = find_lab_binary()?;
+        interrupt::install_signal_handler();
+        registry::remove_orphaned_labs()?;
+        let id = LabId::allocate()?;
         let machines = topology.machines().map(|(name, _)| name);
         let names = machines.chain(topology.pods.iter().map(|pod| &*pod.name));
-        let namespace = |name: &str| (name.to_owned(), NetNs::new(id.namespace(name)));
+        let namespace = |name: &str| (name.to_owned(), NetNs::new(id.namespace_name(name)));
         let namespaces = names.chain(["lan"]).map(namespace).collect();
         let mut lab = Self {
             topology,
             pods: Vec::new(),
             namespaces,
-            program,
+            lab_binary: program,
             id,
         };
-        lan::make(&lab)?;
+        lan::create_network(&lab)?;
         for spec in &lab.topology.pods {
-            let namespace = lab.node(&spec.name).clone();
-            lab.pods
-                .push(Pod::new(spec.clone(), namespace, &lab.program, &lab.dir()));
+            let namespace = lab.netns(&spec.name).clone();
+            lab.pods.push(Pod::new(
+                spec.clone(),
+                namespace,
+                &lab.lab_binary,
+                &lab.dir(),
+            ));
         }
-        // All at once, then wait for each.
-        lab.pods.iter().try_for_each(Pod::launch)?;
-        lab.pods.iter().try_for_each(Pod::wait_serving)?;
+        // Spawn all pods before waiting, so that they start in parallel.
+        lab.pods.iter().try_for_each(Pod::spawn_server)?;
+        lab.pods.iter().try_for_each(Pod::wait_until_serving)?;
         Ok(lab)
     }
 
-    /// What this lab was built from.
+    /// Returns the topology that this lab was built from.
     pub fn topology(&self) -> &Topology {
         &self.topology
     }
 
-    /// The lab's id, which is in all its names.
+    /// Returns the lab ID, which is part of the name of every resource that the lab creates.
     pub fn id(&self) -> &str {
-        self.id.text()
+        self.id.as_str()
     }
 
-    /// A directory of the lab's own, removed with it: for manifests, logs, captures.
+    /// Returns a temporary directory for manifests, logs and packet captures. The directory is
+    /// removed with the lab.
     pub fn dir(&self) -> PathBuf {
         self.id.dir()
     }
 
-    /// The namespace of a node, a client or a pod, or of the switch (`lan`).
+    /// Returns the network namespace of a node, client or pod. The name `lan` selects the switch.
     ///
     /// # Panics
-    /// Where the topology has nothing of that name.
-    pub fn node(&self, name: &str) -> &NetNs {
+    /// Panics if the topology has no machine or pod with this name.
+    pub fn netns(&self, name: &str) -> &NetNs {
         let found = self.namespaces.get(name);
         found.unwrap_or_else(|| panic!("no {name} in this lab: {:?}", self.namespaces.keys()))
     }
 
-    /// The `naru-lab` that pods run.
-    pub fn program(&self) -> &Path {
-        &self.program
+    /// Returns the path of the `naru-lab` binary, which the pods run.
+    pub fn lab_binary(&self) -> &Path {
+        &self.lab_binary
     }
 
-    /// All namespaces.
+    /// Returns the network namespaces of all machines, all pods and the switch.
     pub(crate) fn namespaces(&self) -> impl Iterator<Item = &NetNs> {
         self.namespaces.values()
     }
 
-    /// Requests from the (first) client of the LAN.
+    /// Returns an HTTP client in the namespace of the first client machine.
     pub fn client(&self) -> Client {
-        Client::new(self.node(&self.topology.clients[0].name).clone())
+        Client::new(self.netns(&self.topology.clients[0].name).clone())
     }
 
-    /// A pod, by its name.
+    /// Returns the pod with this name.
     ///
     /// # Panics
-    /// Where the topology has no such pod.
+    /// Panics if the topology has no such pod.
     pub fn pod(&self, name: &str) -> &Pod {
         let pod = self.pods.iter().find(|pod| pod.spec().name == name);
         pod.unwrap_or_else(|| panic!("no pod {name} in this lab"))
     }
 
-    /// All pods.
+    /// Returns all pods, in the order of the topology.
     pub fn pods(&self) -> &[Pod] {
         &self.pods
     }
 
-    /// Starts the agent on a node; returns when it says that it is ready.
-    pub fn agent(&self, node: &str, options: AgentOptions) -> Result<Agent> {
-        let (pins, state) = (self.id.pins(node), self.dir().join(node));
-        Agent::start(node, self.node(node).clone(), pins, state, options)
+    /// Starts an agent on a node and waits until it is ready.
+    pub fn start_agent(&self, node: &str, options: AgentOptions) -> Result<Agent> {
+        let (pin_dir, state_dir) = (self.id.pin_dir(node), self.dir().join(node));
+        Agent::start(node, self.netns(node).clone(), pin_dir, state_dir, options)
     }
 
-    /// Makes a cgroup for the processes of a node.
-    pub fn cgroup(&self, node: &str) -> Result<Cgroup> {
-        Cgroup::make(&self.id.cgroup(node))
+    /// Creates a cgroup v2 for the processes of a node.
+    pub fn create_cgroup(&self, node: &str) -> Result<Cgroup> {
+        Cgroup::create(&self.id.cgroup_name(node))
     }
 
-    /// The same for a kubelet, which needs it in each hierarchy.
-    pub(crate) fn kubelet_cgroup(&self, node: &str) -> Result<Cgroup> {
-        Cgroup::make_everywhere(&self.id.cgroup(node))
+    /// Creates a node's cgroup in every hierarchy, as a kubelet requires.
+    pub(crate) fn create_kubelet_cgroup(&self, node: &str) -> Result<Cgroup> {
+        Cgroup::create_in_all_hierarchies(&self.id.cgroup_name(node))
     }
 
-    /// Where pins of a node's agent are.
-    pub(crate) fn pins(&self, node: &str) -> PathBuf {
-        self.id.pins(node)
+    /// Returns the bpffs pin directory for a node's agent.
+    pub(crate) fn pin_dir(&self, node: &str) -> PathBuf {
+        self.id.pin_dir(node)
     }
 
-    /// Where the disks of nodes are, which go with the lab.
-    pub(crate) fn disks(&self) -> PathBuf {
-        self.id.disks()
+    /// Returns the directory for the nodes' filesystems and container images. The directory is
+    /// removed with the lab.
+    pub(crate) fn disks_dir(&self) -> PathBuf {
+        self.id.disks_dir()
     }
 
-    /// Removes the lab, and says so where something could not be removed.
+    /// Stops the pods and removes the lab. Returns an error if a resource could not be removed.
     pub fn teardown(self) -> Result<()> {
         let Self { pods, id, .. } = self;
         drop(pods);
-        id.remove()
+        id.remove_resources()
     }
 }
 
-/// The `naru-lab` to run pods with.
-fn own_program() -> Result<PathBuf> {
+/// Locates the `naru-lab` binary that the pods run: at `NARU_LAB_BIN`, or near the current
+/// executable.
+fn find_lab_binary() -> Result<PathBuf> {
     if let Some(path) = std::env::var_os("NARU_LAB_BIN") {
         return Ok(path.into());
     }
-    let running = std::env::current_exe().map_err(Error::io("the running program"))?;
-    // Tests are in target/PROFILE/deps, the program itself in target/PROFILE.
-    let dirs = running.ancestors().skip(1).take(2);
+    let current_exe =
+        std::env::current_exe().map_err(Error::io("locating the current executable"))?;
+    // Test binaries are in target/PROFILE/deps, and `naru-lab` is in target/PROFILE.
+    let dirs = current_exe.ancestors().skip(1).take(2);
     let mut candidates = dirs.map(|dir| dir.join("naru-lab"));
     let missing =
-        "is not beside this program: `cargo build -p naru-lab`, or name it in NARU_LAB_BIN";
+        "not found near this executable: run `cargo build -p naru-lab`, or set NARU_LAB_BIN";
     let found = candidates.find(|path| path.is_file());
-    found.ok_or_else(|| Error::new("naru-lab, which serves as the pods,", missing))
+    found.ok_or_else(|| Error::new("naru-lab (the pod server)", missing))
 }

@@ -1,17 +1,17 @@
-//! The lab: a LAN made of network namespaces, with real servers as pods.
+//! A test lab: a LAN built from network namespaces, with real server processes as pods.
 //!
-//! A [`Topology`] says what there is, [`Lab::build`] makes it, and dropping the
-//! [`Lab`] removes it again. An [`Agent`] runs the real `naru` on one of the nodes, fed
-//! with the ordinary Kubernetes YAML that [`Manifests`] writes; a [`Client`] asks for
-//! answers from outside, as a user on the LAN would.
+//! A [`Topology`] describes the machines and pods, [`Lab::build`] creates them, and dropping the
+//! [`Lab`] removes them. An [`Agent`] runs the real `naru` binary on one node, configured by the
+//! Kubernetes YAML that [`Manifests`] writes. A [`Client`] sends requests from another machine on
+//! the LAN.
 //!
-//! `tests/tests/lan/balancing.rs` shows one in use.
+//! See `tests/tests/lan/balancing.rs` for an example.
 //!
-//! # What a lab promises
-//! - It touches its own namespaces only: no device, address or sysctl of the machine.
-//! - What it made it removes: on drop, on SIGINT and SIGTERM, and, where its process
-//!   was killed outright, when the next lab starts ([`sweep`]).
-//! - Names carry the lab's id, so labs run side by side.
+//! # Guarantees
+//! - A lab changes only its own namespaces, never a device, address or sysctl of the host.
+//! - A lab removes its resources on drop, on SIGINT and on SIGTERM. After SIGKILL, the next lab
+//!   removes them when it starts ([`remove_orphaned_labs`]).
+//! - Every resource name contains the lab ID, so several labs can run concurrently.
 #![forbid(unsafe_code)]
 
 mod agent;
@@ -52,32 +52,34 @@ mod wait;
 mod xdp_pass;
 
 pub use agent::{Agent, AgentOptions};
-pub use arping::Arping;
-pub use background::{Background, Shared};
+pub use arping::ArpProber;
+pub use background::{BackgroundTask, TaskState};
 pub use cgroup::Cgroup;
-pub use client::{Answer, Client, Http, http_get};
+pub use client::{Client, HttpClient, PodResponse, http_get};
 pub use cluster::{
-    Cluster, ClusterOptions, Condition, OwnerChoice, can_fake_clocks, tutorial_services,
+    Cluster, ClusterOptions, MachineState, VipOwnership, can_fake_clocks, tutorial_services,
 };
 pub use controlplane::ControlPlane;
-pub use cpu_load::Burners;
+pub use cpu_load::CpuBurners;
 pub use error::{Error, Result};
 pub use fault::Fault;
 pub use ip_families::IpFamilies;
-pub use kubernetes::{Deployed, Kube, KubeOptions, KubeProxy, PodNetwork, ReadySince};
+pub use kubernetes::{
+    DeployedAgent, KubeCluster, KubeOptions, KubeProxyMode, PodNetwork, PodReadyTimes,
+};
 pub use lab::Lab;
-pub use load::{Load, LoadOptions, Tally};
-pub use long_lived::{Connection, HeldOpen};
+pub use load::{LoadGenerator, LoadOptions, RequestStats};
+pub use long_lived::{ConnectionStatus, LongLivedConnections};
 pub use manifests::{Algorithm, Endpoint, Manifests, Protocol, ServiceSpec};
 pub use netns::NetNs;
-pub use nginx::{BULK, BULK_BYTES};
+pub use nginx::{BULK_BYTES, BULK_PATH};
 pub use pod::Pod;
-pub use prober::{MARK, Ports, Prober};
+pub use prober::{PROBE_PREFIX, SourcePorts, UdpProber};
 pub use process::Process;
-pub use reach::Reach;
-pub use registry::{left_of, sweep};
-pub use router::Router;
-pub use timeline::{ArpProbe, ArpReplies, Probe, Requests};
+pub use reach::Reachability;
+pub use registry::{leftover_resources, remove_orphaned_labs};
+pub use router::BirdRouter;
+pub use timeline::{ArpProbe, ArpProbeLog, UdpProbe, UdpProbeLog};
 pub use topology::{ClientSpec, Node, PodKind, PodRoutes, PodSpec, Role, TUNNEL, Topology, UPLINK};
-pub use trial::{Fate, Outcome, Plan, Seen};
-pub use wait::until;
+pub use trial::{ConnectionFate, TrialMetrics, TrialPlan, TrialRecording};
+pub use wait::retry_until_ok;

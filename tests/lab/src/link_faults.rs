@@ -1,38 +1,41 @@
-//! What can happen to a LAN: cables, the switch, and whole machines.
+//! Injects network faults: unplugged cables, dropped traffic and network partitions.
 //!
-//! All of it is done at the switch, as from outside; nothing on a machine is touched.
+//! All faults are applied in the switch's namespace. The configuration of the affected machine does
+//! not change.
 
 use std::fmt::Write;
 
 use crate::error::{Error, Result};
-use crate::host_command::feed;
+use crate::host_command::run_with_stdin;
 use crate::lab::Lab;
 
-/// The switch's rules of a split, and of the ports that are shut, each in a table.
-const SPLIT: &str = "split";
+/// Name of the nftables table that implements a network partition. Each blocked port has a separate
+/// table.
+const PARTITION_TABLE: &str = "split";
 
 impl Lab {
-    /// Pulls a machine's cable: the link goes down at both ends.
-    pub fn cut(&self, machine: &str) -> Result<()> {
-        self.set_port(machine, "down")
+    /// Simulates unplugging a machine's cable: sets its switch port down, so both ends lose
+    /// carrier.
+    pub fn unplug_cable(&self, machine: &str) -> Result<()> {
+        self.set_switch_port_state(machine, "down")
     }
 
-    /// Plugs a machine's cable in.
-    pub fn heal(&self, machine: &str) -> Result<()> {
-        self.set_port(machine, "up")
+    /// Simulates plugging a machine's cable back in: sets its switch port up.
+    pub fn replug_cable(&self, machine: &str) -> Result<()> {
+        self.set_switch_port_state(machine, "up")
     }
 
-    /// Whether a machine's cable is plugged in.
-    pub fn is_cabled(&self, machine: &str) -> Result<bool> {
-        let show = format!("ip -o link show dev {}", self.port(machine)?);
-        let shown = self.node("lan").sh(&show)?;
-        Ok(!shown.contains("NO-CARRIER") && shown.contains("LOWER_UP"))
+    /// Returns whether a machine's switch port has carrier.
+    pub fn has_carrier(&self, machine: &str) -> Result<bool> {
+        let show = format!("ip -o link show dev {}", self.switch_port_name(machine)?);
+        let output = self.netns("lan").run_shell(&show)?;
+        Ok(!output.contains("NO-CARRIER") && output.contains("LOWER_UP"))
     }
 
-    /// Has the switch drop what a machine sends and what is for it, with the link up: a
-    /// machine that hangs, or a switch that does.
-    pub fn block(&self, machine: &str) -> Result<()> {
-        let port = self.port(machine)?;
+    /// Drops all traffic to and from a machine at the switch while the link stays up. Simulates a
+    /// hung machine or switch.
+    pub fn block_traffic(&self, machine: &str) -> Result<()> {
+        let port = self.switch_port_name(machine)?;
         if self.is_routed() {
             let chain = |name: &str, hook: &str, interface: &str| {
                 format!(
@@ -43,51 +46,54 @@ impl Lab {
                 chain("from", "prerouting", "iifname") + &chain("to", "postrouting", "oifname");
             let script = format!("table inet {port} {{\n{chains}}}\n");
             return self
-                .node("lan")
-                .feed("nft", &["-f", "-"], &script)
+                .netns("lan")
+                .run_with_stdin("nft", &["-f", "-"], &script)
                 .map(drop);
         }
         let rules = format!("iifname \"{port}\" drop\noifname \"{port}\" drop\n");
-        self.switch_rules(&port, &rules)
+        self.replace_switch_table(&port, &rules)
     }
 
-    /// Undoes [`block`](Self::block).
-    pub fn unblock(&self, machine: &str) -> Result<()> {
-        let port = self.port(machine)?;
+    /// Removes the drop rules that [`block_traffic`](Self::block_traffic) installed.
+    pub fn unblock_traffic(&self, machine: &str) -> Result<()> {
+        let port = self.switch_port_name(machine)?;
         if self.is_routed() {
             let remove = format!("nft delete table inet {port}");
-            return self.node("lan").sh(&remove).map(drop);
+            return self.netns("lan").run_shell(&remove).map(drop);
         }
-        self.switch_rules(&port, "")
+        self.replace_switch_table(&port, "")
     }
 
-    /// Splits the LAN: machines of different groups hear nothing of each other, whoever
-    /// is in none still hears everybody. Links stay up. Takes the place of an earlier
-    /// split.
-    pub fn split(&self, groups: &[&[&str]]) -> Result<()> {
+    /// Partitions the LAN: drops traffic between machines of different groups while all links stay
+    /// up. A machine that is in no group still reaches every machine. Replaces any earlier
+    /// partition.
+    pub fn partition_network(&self, groups: &[&[&str]]) -> Result<()> {
         let ports = |group: &&[&str]| -> Result<Vec<String>> {
-            let quoted = |machine: &&str| Ok(format!("\"{}\"", self.port(machine)?));
+            let quoted = |machine: &&str| Ok(format!("\"{}\"", self.switch_port_name(machine)?));
             group.iter().map(quoted).collect()
         };
         let groups = groups.iter().map(ports).collect::<Result<Vec<_>>>()?;
         let mut rules = String::new();
         for (index, from) in groups.iter().enumerate() {
-            let others = groups.iter().enumerate().filter(|(it, _)| *it != index);
+            let others = groups
+                .iter()
+                .enumerate()
+                .filter(|(other_index, _)| *other_index != index);
             for (_, to) in others.filter(|(_, to)| !to.is_empty() && !from.is_empty()) {
                 let (from, to) = (from.join(", "), to.join(", "));
                 let _ = writeln!(rules, "iifname {{ {from} }} oifname {{ {to} }} drop");
             }
         }
-        self.switch_rules(SPLIT, &rules)
+        self.replace_switch_table(PARTITION_TABLE, &rules)
     }
 
-    /// Undoes [`split`](Self::split).
-    pub fn unite(&self) -> Result<()> {
-        self.switch_rules(SPLIT, "")
+    /// Removes the partition that [`partition_network`](Self::partition_network) created.
+    pub fn heal_partition(&self) -> Result<()> {
+        self.replace_switch_table(PARTITION_TABLE, "")
     }
 
-    /// Replaces one of the switch's tables as a whole, at once; without rules it is gone.
-    fn switch_rules(&self, table: &str, rules: &str) -> Result<()> {
+    /// Atomically replaces an nftables table on the switch. Deletes the table if `rules` is empty.
+    fn replace_switch_table(&self, table: &str, rules: &str) -> Result<()> {
         let mut script = format!("table bridge {table} {{}}\ndelete table bridge {table}\n");
         if !rules.is_empty() {
             let _ = write!(
@@ -96,24 +102,27 @@ impl Lab {
                  type filter hook forward priority 0;\n{rules}}}\n}}\n"
             );
         }
-        let mut nft = self.node("lan").command("nft");
-        feed(nft.args(["-f", "-"]), &script).map(drop)
+        let mut nft = self.netns("lan").command("nft");
+        run_with_stdin(nft.args(["-f", "-"]), &script).map(drop)
     }
 
-    fn set_port(&self, machine: &str, state: &str) -> Result<()> {
-        let port = self.port(machine)?;
-        self.node("lan").ip(&format!("link set {port} {state}\n"))?;
+    fn set_switch_port_state(&self, machine: &str, state: &str) -> Result<()> {
+        let port = self.switch_port_name(machine)?;
+        self.netns("lan")
+            .run_ip_batch(&format!("link set {port} {state}\n"))?;
         match self.is_routed() && state == "up" {
-            true => self.route(machine),
+            true => self.configure_router_port(machine),
             false => Ok(()),
         }
     }
 
-    /// The switch's end of a machine's cable.
-    pub fn port(&self, machine: &str) -> Result<String> {
+    /// Returns the name of the switch-side veth of a machine's uplink.
+    pub fn switch_port_name(&self, machine: &str) -> Result<String> {
         let mut machines = self.topology().machines();
         let index = machines.position(|(name, _)| name == machine);
-        let missing = || Error::new(machine, "has no cable to the switch");
-        index.map(|it| format!("port{it}")).ok_or_else(missing)
+        let missing = || Error::new(machine, "is not connected to the switch");
+        index
+            .map(|index| format!("port{index}"))
+            .ok_or_else(missing)
     }
 }

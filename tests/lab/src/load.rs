@@ -1,29 +1,29 @@
-//! Requests in the background.
+//! Generates HTTP load in the background and counts successes and failures.
 
 use std::collections::BTreeMap;
 use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
-use crate::background::{Background, Shared};
-use crate::client::{Answer, Client, Http, TIMEOUT};
+use crate::background::{BackgroundTask, TaskState};
+use crate::client::{Client, DEFAULT_TIMEOUT, HttpClient, PodResponse};
 use crate::error::Result;
 
-/// How many failures a tally tells in full.
-const TOLD: usize = 5;
+/// Maximum number of failure messages that `RequestStats` keeps.
+const MAX_RECORDED_FAILURES: usize = 5;
 
-/// How requests are made in the background.
+/// Options for the background HTTP load generator.
 #[derive(Clone, Debug)]
 pub struct LoadOptions {
-    /// So many at a time.
+    /// The number of concurrent connections.
     pub connections: usize,
-    /// Requests share a connection, instead of each having its own.
+    /// If true, consecutive requests reuse a connection. Otherwise each request opens a new one.
     pub keep_alive: bool,
-    /// The pause after each request.
-    pub pause: Duration,
-    /// What is slower than this has failed.
+    /// The delay between a response and the next request of the same worker.
+    pub request_delay: Duration,
+    /// A request that takes longer than this counts as failed.
     pub timeout: Duration,
-    /// It ends by itself after so long.
-    pub limit: Duration,
+    /// The load generator stops by itself after this time.
+    pub max_duration: Duration,
 }
 
 impl Default for LoadOptions {
@@ -31,68 +31,74 @@ impl Default for LoadOptions {
         Self {
             connections: 4,
             keep_alive: false,
-            pause: Duration::from_millis(2),
-            timeout: TIMEOUT,
-            limit: Duration::from_secs(60),
+            request_delay: Duration::from_millis(2),
+            timeout: DEFAULT_TIMEOUT,
+            max_duration: Duration::from_secs(60),
         }
     }
 }
 
-/// What came of the requests.
+/// Success, failure and latency statistics for a series of HTTP requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Tally {
-    /// Answered.
-    pub ok: u64,
-    /// Not answered, or with an error.
+pub struct RequestStats {
+    /// The number of successful requests.
+    pub succeeded: u64,
+    /// The number of requests that timed out or failed with an error.
     pub failed: u64,
-    /// Answers by pod.
-    pub by_pod: BTreeMap<String, u64>,
-    /// The first failures, each with the time since the start or the request's number.
+    /// The number of responses from each pod, by pod name.
+    pub responses_by_pod: BTreeMap<String, u64>,
+    /// Messages for the first few failures, each prefixed with the elapsed time or the request
+    /// number.
     pub failures: Vec<String>,
-    /// The longest time that an answer took: a lost packet shows here before anywhere.
-    pub slowest: Duration,
+    /// The highest latency of a successful request. A lost packet shows up here even if no request
+    /// fails.
+    pub max_latency: Duration,
 }
 
-impl Tally {
-    /// The tally of requests that are already made.
-    pub fn of<'a>(results: impl IntoIterator<Item = &'a Result<Answer>>) -> Self {
-        let mut tally = Self::default();
+impl RequestStats {
+    /// Computes the statistics of completed requests.
+    pub fn from_results<'a>(results: impl IntoIterator<Item = &'a Result<PodResponse>>) -> Self {
+        let mut stats = Self::default();
         for (number, result) in (1..).zip(results) {
-            tally.count(result, || format!("request {number}"));
+            stats.record_result(result, || format!("request {number}"));
         }
-        tally
+        stats
     }
 
-    /// Counts one that was made at this time, or in this place.
-    fn count(&mut self, result: &Result<Answer>, at: impl FnOnce() -> String) {
+    /// Adds the result of one request. `label` identifies the request in a failure message.
+    fn record_result(&mut self, result: &Result<PodResponse>, label: impl FnOnce() -> String) {
         match result {
-            Ok(answer) => {
-                self.ok += 1;
-                *self.by_pod.entry(answer.pod.clone()).or_default() += 1;
-                self.slowest = self.slowest.max(answer.took);
+            Ok(response) => {
+                self.succeeded += 1;
+                *self
+                    .responses_by_pod
+                    .entry(response.pod.clone())
+                    .or_default() += 1;
+                self.max_latency = self.max_latency.max(response.latency);
             }
             Err(error) => {
                 self.failed += 1;
-                if self.failures.len() < TOLD {
-                    self.failures.push(format!("{}: {error}", at()));
+                if self.failures.len() < MAX_RECORDED_FAILURES {
+                    self.failures.push(format!("{}: {error}", label()));
                 }
             }
         }
     }
 }
 
-/// Requests that go on until told to stop.
-pub type Load = Background<Tally>;
+/// A background task that sends HTTP requests until it is stopped.
+pub type LoadGenerator = BackgroundTask<RequestStats>;
 
 impl Client {
-    /// Starts requests in the background, until told to stop.
-    pub fn load(&self, url: &str, options: LoadOptions) -> Load {
-        let (url, began) = (url.to_owned(), Instant::now());
-        Load::run(self.namespace(), Tally::default(), move |shared| {
-            // Threads are in the namespace of the one that starts them.
+    /// Starts sending GET requests to `url` in the background, until the returned task is stopped
+    /// or `options.max_duration` has passed.
+    pub fn start_load(&self, url: &str, options: LoadOptions) -> LoadGenerator {
+        let (url, start_time) = (url.to_owned(), Instant::now());
+        LoadGenerator::spawn(self.namespace(), RequestStats::default(), move |shared| {
+            // New threads inherit the network namespace of the thread that spawns them.
             scope(|scope| {
                 for _ in 0..options.connections {
-                    scope.spawn(|| ask(&url, &options, began, shared));
+                    scope.spawn(|| send_requests(&url, &options, start_time, shared));
                 }
             });
             Ok(())
@@ -100,17 +106,22 @@ impl Client {
     }
 }
 
-fn ask(url: &str, options: &LoadOptions, began: Instant, shared: &Shared<Tally>) {
+fn send_requests(
+    url: &str,
+    options: &LoadOptions,
+    start_time: Instant,
+    shared: &TaskState<RequestStats>,
+) {
     let http = match options.keep_alive {
-        true => Http::keep_alive(options.timeout),
-        false => Http::per_request(options.timeout),
+        true => HttpClient::with_keep_alive(options.timeout),
+        false => HttpClient::without_keep_alive(options.timeout),
     };
-    while !shared.is_stopped() && began.elapsed() < options.limit {
-        let at = began.elapsed().as_secs_f64();
+    while !shared.is_stop_requested() && start_time.elapsed() < options.max_duration {
+        let elapsed = start_time.elapsed().as_secs_f64();
         let result = http.get(url);
-        let mut tally = shared.lock();
-        tally.count(&result, || format!("after {at:.3} s"));
-        drop(tally);
-        sleep(options.pause);
+        let mut stats = shared.lock_results();
+        stats.record_result(&result, || format!("after {elapsed:.3} s"));
+        drop(stats);
+        sleep(options.request_delay);
     }
 }

@@ -1,4 +1,4 @@
-//! Connections that stay open, each with a line of its pod every 100 ms.
+//! Long-lived HTTP connections, on each of which a pod sends one line every 100 ms.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -7,120 +7,141 @@ use std::time::{Duration, Instant};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
-use crate::background::{Background, Shared};
-use crate::client::TIMEOUT;
+use crate::background::{BackgroundTask, TaskState};
+use crate::client::DEFAULT_TIMEOUT;
 use crate::error::{Error, Result};
 use crate::netns::NetNs;
-use crate::wait::until;
+use crate::wait::retry_until_ok;
 
-/// How often the state of all is looked at, where nothing comes, in ms.
-const ROUND: u16 = 50;
-/// The field of an answer that names the pod.
-const POD: &str = "x-pod: ";
+/// Timeout of each `poll` call in milliseconds. Bounds the delay in noticing a stop request.
+const POLL_TIMEOUT_MS: u16 = 50;
+/// Prefix of the response header line that names the pod.
+const POD_HEADER: &str = "x-pod: ";
 
-/// Many connections that stay open until this is dropped.
-pub type HeldOpen = Background<Vec<Connection>>;
+/// A background task that keeps connections open and tracks their state until it is stopped or
+/// dropped.
+pub type LongLivedConnections = BackgroundTask<Vec<ConnectionStatus>>;
 
-/// A connection as it stands.
+/// The current state of one long-lived connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Connection {
-    /// The client's end.
-    pub from: SocketAddr,
-    /// The pod that serves it; empty until it has answered.
+pub struct ConnectionStatus {
+    /// The client's address and port.
+    pub client_addr: SocketAddr,
+    /// The name of the pod that serves the connection. Empty until the pod has responded.
     pub pod: String,
-    /// How many bytes have come.
-    pub bytes: u64,
-    /// When the last ones came.
-    pub last: Instant,
-    /// Why it is over, where it is.
-    pub ended: Option<String>,
+    /// The number of bytes received so far.
+    pub bytes_received: u64,
+    /// The time at which data was last received.
+    pub last_received_at: Instant,
+    /// The reason why the connection closed, or `None` while it is open.
+    pub close_reason: Option<String>,
 }
 
-impl HeldOpen {
-    /// Opens so many to a service over HTTP; returns when a pod has answered on each.
-    pub fn open(namespace: &NetNs, to: SocketAddr, count: usize) -> Result<Self> {
-        let what = format!("{count} connections to {to}");
-        let opened = namespace.enter(|| (0..count).map(|_| open(to)).collect::<io::Result<_>>());
-        let opened: Vec<_> = opened?.map_err(Error::io(&what))?;
-        let (streams, known): (Vec<TcpStream>, Vec<Connection>) = opened.into_iter().unzip();
-        let failed = Error::io(what.clone());
-        let held = Self::run(namespace, known, |shared| {
-            follow(streams, shared).map_err(failed)
+impl LongLivedConnections {
+    /// Opens `count` streaming HTTP connections to `server`, and waits until a pod has responded on
+    /// each.
+    pub fn open(namespace: &NetNs, server: SocketAddr, count: usize) -> Result<Self> {
+        let context = format!("{count} connections to {server}");
+        let opened = namespace.run_inside(|| {
+            (0..count)
+                .map(|_| open_stream(server))
+                .collect::<io::Result<_>>()
         });
-        until(TIMEOUT, || {
-            let connections = held.so_far();
-            let silent = connections.iter().filter(|it| it.pod.is_empty()).count();
-            match silent {
+        let opened: Vec<_> = opened?.map_err(Error::io(&context))?;
+        let (streams, statuses): (Vec<TcpStream>, Vec<ConnectionStatus>) =
+            opened.into_iter().unzip();
+        let io_error = Error::io(context.clone());
+        let task = Self::spawn(namespace, statuses, |shared| {
+            read_until_stopped(streams, shared).map_err(io_error)
+        });
+        retry_until_ok(DEFAULT_TIMEOUT, || {
+            let connections = task.snapshot();
+            let unanswered = connections
+                .iter()
+                .filter(|connection| connection.pod.is_empty())
+                .count();
+            match unanswered {
                 0 => Ok(()),
-                _ => Err(Error::new(&what, format!("{silent} were not answered"))),
+                _ => Err(Error::new(
+                    &context,
+                    format!("{unanswered} were not answered"),
+                )),
             }
         })?;
-        Ok(held)
+        Ok(task)
     }
 }
 
-impl Connection {
-    /// Whether it goes on: bytes came within so long, and nobody has ended it.
-    pub fn is_alive(&self, within: Duration) -> bool {
-        self.ended.is_none() && self.last.elapsed() < within
+impl ConnectionStatus {
+    /// Returns whether the connection is open and has received data within `max_idle`.
+    pub fn is_alive(&self, max_idle: Duration) -> bool {
+        self.close_reason.is_none() && self.last_received_at.elapsed() < max_idle
     }
 }
 
-fn open(to: SocketAddr) -> io::Result<(TcpStream, Connection)> {
-    let mut stream = TcpStream::connect_timeout(&to, TIMEOUT)?;
+fn open_stream(server: SocketAddr) -> io::Result<(TcpStream, ConnectionStatus)> {
+    let mut stream = TcpStream::connect_timeout(&server, DEFAULT_TIMEOUT)?;
     stream.write_all(b"GET /stream HTTP/1.1\r\nHost: lab\r\n\r\n")?;
     stream.set_nonblocking(true)?;
-    let connection = Connection {
-        from: stream.local_addr()?,
+    let connection = ConnectionStatus {
+        client_addr: stream.local_addr()?,
         pod: String::new(),
-        bytes: 0,
-        last: Instant::now(),
-        ended: None,
+        bytes_received: 0,
+        last_received_at: Instant::now(),
+        close_reason: None,
     };
     Ok((stream, connection))
 }
 
-fn follow(mut streams: Vec<TcpStream>, shared: &Shared<Vec<Connection>>) -> io::Result<()> {
-    let mut heads = vec![String::new(); streams.len()];
-    while !shared.is_stopped() {
-        for index in readable(&streams, shared)? {
-            let end = take(&mut streams[index], &mut heads[index], index, shared);
-            shared.lock()[index].ended = end;
+fn read_until_stopped(
+    mut streams: Vec<TcpStream>,
+    shared: &TaskState<Vec<ConnectionStatus>>,
+) -> io::Result<()> {
+    let mut headers = vec![String::new(); streams.len()];
+    while !shared.is_stop_requested() {
+        for index in poll_readable(&streams, shared)? {
+            let close_reason =
+                drain_stream(&mut streams[index], &mut headers[index], index, shared);
+            shared.lock_results()[index].close_reason = close_reason;
         }
     }
     Ok(())
 }
 
-/// Those that have something to say, of those that have not ended.
-fn readable(streams: &[TcpStream], shared: &Shared<Vec<Connection>>) -> io::Result<Vec<usize>> {
+/// Polls the open connections and returns the indices of the readable ones.
+fn poll_readable(
+    streams: &[TcpStream],
+    shared: &TaskState<Vec<ConnectionStatus>>,
+) -> io::Result<Vec<usize>> {
     let mut open: Vec<usize> = (0..streams.len()).collect();
-    open.retain(|index| shared.lock()[*index].ended.is_none());
-    let of = |index: &usize| PollFd::new(streams[*index].as_fd(), PollFlags::POLLIN);
-    let mut polled: Vec<PollFd<'_>> = open.iter().map(of).collect();
-    poll(&mut polled, PollTimeout::from(ROUND))?;
+    open.retain(|index| shared.lock_results()[*index].close_reason.is_none());
+    let poll_fd = |index: &usize| PollFd::new(streams[*index].as_fd(), PollFlags::POLLIN);
+    let mut polled: Vec<PollFd<'_>> = open.iter().map(poll_fd).collect();
+    poll(&mut polled, PollTimeout::from(POLL_TIMEOUT_MS))?;
     let ready = open.iter().zip(&polled);
-    let ready = ready.filter(|(_, it)| it.any().unwrap_or(false));
+    let ready = ready.filter(|(_, fd)| fd.any().unwrap_or(false));
     Ok(ready.map(|(index, _)| *index).collect())
 }
 
-/// Reads a connection empty; gives why it is over, where it is.
-fn take(
+/// Reads all available data from a connection and updates its status. Returns the reason if the
+/// connection has closed.
+fn drain_stream(
     stream: &mut TcpStream,
-    head: &mut String,
+    header: &mut String,
     index: usize,
-    shared: &Shared<Vec<Connection>>,
+    shared: &TaskState<Vec<ConnectionStatus>>,
 ) -> Option<String> {
     let mut buffer = [0; 4096];
     loop {
         match stream.read(&mut buffer) {
             Ok(0) => return Some("closed by the pod".to_owned()),
             Ok(length) => {
-                let connection = &mut shared.lock()[index];
-                connection.bytes += length as u64;
-                connection.last = Instant::now();
+                let connection = &mut shared.lock_results()[index];
+                connection.bytes_received += length as u64;
+                connection.last_received_at = Instant::now();
                 if connection.pod.is_empty() {
-                    head.push_str(&String::from_utf8_lossy(&buffer[..length]));
-                    connection.pod = pod_of(head).unwrap_or_default().to_owned();
+                    header.push_str(&String::from_utf8_lossy(&buffer[..length]));
+                    connection.pod = parse_pod_header(header).unwrap_or_default().to_owned();
                 }
             }
             Err(error) if error.kind() == ErrorKind::WouldBlock => return None,
@@ -129,9 +150,10 @@ fn take(
     }
 }
 
-/// The pod that names itself in the head of an answer, once that line is whole.
-fn pod_of(head: &str) -> Option<&str> {
-    let (_, rest) = head.split_once(POD)?;
+/// Extracts the pod name from the response headers, or returns `None` until the `x-pod` line is
+/// complete.
+fn parse_pod_header(header: &str) -> Option<&str> {
+    let (_, rest) = header.split_once(POD_HEADER)?;
     rest.split_once("\r\n").map(|(pod, _)| pod)
 }
 
@@ -140,10 +162,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_pod_is_read_from_a_whole_line_only() {
-        let head = "HTTP/1.1 200 OK\r\nx-pod: web-1\r\n\r\n";
-        assert_eq!(pod_of(head), Some("web-1"));
-        assert_eq!(pod_of(&head[..27]), None);
-        assert_eq!(pod_of(""), None);
+    fn pod_name_is_parsed_only_from_a_complete_header_line() {
+        let header = "HTTP/1.1 200 OK\r\nx-pod: web-1\r\n\r\n";
+        assert_eq!(parse_pod_header(header), Some("web-1"));
+        assert_eq!(parse_pod_header(&header[..27]), None);
+        assert_eq!(parse_pod_header(""), None);
     }
 }

@@ -1,4 +1,4 @@
-//! Ordinary Kubernetes YAML, written as users write it, for the agent to read.
+//! Generates the Kubernetes YAML manifests that an agent reads from a directory.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,99 +14,100 @@ use crate::topology::{PodSpec, Topology};
 /// A Service of type LoadBalancer in the namespace `default`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceSpec {
-    /// Its name, and that of its file.
+    /// The name of the Service, also used for its manifest file.
     pub name: String,
-    /// The address that clients use.
+    /// The VIP that clients connect to.
     pub address: Ipv4Addr,
-    /// Whether `loadBalancerIP` asks for it. Otherwise it is the one that a pool is expected
-    /// to give.
-    pub requested: bool,
-    /// The port that clients use.
+    /// If true, the manifest requests `address` with `loadBalancerIP`. Otherwise `address` is the
+    /// VIP that a pool is expected to allocate.
+    pub requests_address: bool,
+    /// The Service port that clients connect to.
     pub port: u16,
-    /// The port that pods listen on.
+    /// The port that the pods listen on.
     pub target_port: u16,
-    /// The transport.
+    /// The transport protocol of the Service port.
     pub protocol: Protocol,
-    /// Its annotations.
+    /// The annotations of the Service.
     pub annotations: BTreeMap<String, String>,
-    /// Further fields of its spec, each as YAML in one line.
-    pub spec: BTreeMap<String, String>,
-    /// The port of the nodes that clients may use as well.
+    /// Additional fields of the Service's `spec`. Each value is one line of YAML.
+    pub extra_spec_fields: BTreeMap<String, String>,
+    /// The `nodePort` of the Service port, if any.
     pub node_port: Option<u16>,
 }
 
 impl ServiceSpec {
-    /// The tutorial's service: `nest-server`, 192.168.56.11, port 80 to 3000.
+    /// Returns the tutorial's Service `nest-server`: VIP 192.168.56.11, port 80, target port 3000.
     pub fn nest_server() -> Self {
         Self::new("nest-server", Ipv4Addr::new(192, 168, 56, 11), 80, 3000)
     }
 
-    /// A TCP service whose address is asked for.
+    /// Creates a TCP Service that requests `address` with `loadBalancerIP`.
     pub fn new(name: &str, address: Ipv4Addr, port: u16, target_port: u16) -> Self {
         Self {
             name: name.to_owned(),
             address,
-            requested: true,
+            requests_address: true,
             port,
             target_port,
             protocol: Protocol::Tcp,
             annotations: BTreeMap::new(),
-            spec: BTreeMap::new(),
+            extra_spec_fields: BTreeMap::new(),
             node_port: None,
         }
     }
 
-    /// The same over another transport.
+    /// Sets the transport protocol.
     #[must_use]
-    pub fn over(self, protocol: Protocol) -> Self {
+    pub fn with_protocol(self, protocol: Protocol) -> Self {
         Self { protocol, ..self }
     }
 
-    /// The same without a request for its address: a pool gives it.
+    /// Omits `loadBalancerIP`, so that the VIP is allocated from a pool.
     #[must_use]
-    pub fn from_pool(self) -> Self {
+    pub fn with_pool_address(self) -> Self {
         Self {
-            requested: false,
+            requests_address: false,
             ..self
         }
     }
 
-    /// The same with an algorithm asked for.
+    /// Sets the load-balancing algorithm with the `naru.dev/algorithm` annotation.
     #[must_use]
-    pub fn by(self, algorithm: Algorithm) -> Self {
-        self.annotated("naru.dev/algorithm", algorithm.name())
+    pub fn with_algorithm(self, algorithm: Algorithm) -> Self {
+        self.with_annotation("naru.dev/algorithm", algorithm.name())
     }
 
-    /// The same with an annotation.
+    /// Adds or replaces an annotation.
     #[must_use]
-    pub fn annotated(mut self, key: &str, value: &str) -> Self {
+    pub fn with_annotation(mut self, key: &str, value: &str) -> Self {
         self.annotations.insert(key.to_owned(), value.to_owned());
         self
     }
 
-    /// The same with a field of its spec.
+    /// Sets a field of the Service's `spec` to a one-line YAML value.
     #[must_use]
-    pub fn with(mut self, field: &str, yaml: &str) -> Self {
-        self.spec.insert(field.to_owned(), yaml.to_owned());
+    pub fn with_spec_field(mut self, field: &str, yaml: &str) -> Self {
+        self.extra_spec_fields
+            .insert(field.to_owned(), yaml.to_owned());
         self
     }
 
-    /// The same with a port of the nodes.
+    /// Sets the `nodePort` of the Service port.
     #[must_use]
-    pub fn on_node(self, node_port: u16) -> Self {
+    pub fn with_node_port(self, node_port: u16) -> Self {
         Self {
             node_port: Some(node_port),
             ..self
         }
     }
 
-    /// Where clients find it over HTTP.
+    /// Returns the HTTP URL of `path` at the Service's VIP and port.
     pub fn url(&self, path: &str) -> String {
         format!("http://{}:{}{path}", self.address, self.port)
     }
 
-    /// The Service as YAML.
-    pub fn yaml(&self) -> String {
+    /// Renders the Service manifest as YAML.
+    pub fn to_yaml(&self) -> String {
         let Self {
             name,
             port,
@@ -118,16 +119,20 @@ impl ServiceSpec {
             metadata += "  annotations:\n";
         }
         for (key, value) in &self.annotations {
-            // A JSON string is a YAML string whatever is in it.
+            // JSON string syntax is valid YAML and escapes any content.
             metadata += &format!("    {key}: {}\n", Value::from(value.as_str()));
         }
-        let address = match self.requested {
+        let address = match self.requests_address {
             true => format!("  loadBalancerIP: {}\n", self.address),
             false => String::new(),
         };
-        let fields = self.spec.iter();
-        let fields: String = fields.map(|(of, it)| format!("  {of}: {it}\n")).collect();
-        let node_port = self.node_port.map(|it| format!("      nodePort: {it}\n"));
+        let fields = self.extra_spec_fields.iter();
+        let fields: String = fields
+            .map(|(key, value)| format!("  {key}: {value}\n"))
+            .collect();
+        let node_port = self
+            .node_port
+            .map(|port| format!("      nodePort: {port}\n"));
         format!(
             "apiVersion: v1
 kind: Service
@@ -146,17 +151,18 @@ metadata:
         )
     }
 
-    /// The only EndpointSlice of this service as YAML.
+    /// Renders a single EndpointSlice for this Service as YAML.
     pub fn endpoints_yaml(&self, endpoints: &[Endpoint]) -> String {
-        self.slice_yaml(1, endpoints)
+        self.endpoint_slice_yaml(1, endpoints)
     }
 
-    /// One of several EndpointSlices of this service as YAML, by its number.
-    pub fn slice_yaml(&self, number: usize, endpoints: &[Endpoint]) -> String {
+    /// Renders an EndpointSlice named `SERVICE-NUMBER` as YAML, for a Service that has several
+    /// slices.
+    pub fn endpoint_slice_yaml(&self, number: usize, endpoints: &[Endpoint]) -> String {
         let Self {
             name, target_port, ..
         } = self;
-        let listed: String = endpoints.iter().map(Endpoint::yaml).collect();
+        let entries: String = endpoints.iter().map(Endpoint::to_yaml).collect();
         format!(
             "apiVersion: discovery.k8s.io/v1
 kind: EndpointSlice
@@ -171,34 +177,35 @@ ports:
     protocol: {}
     port: {target_port}
 endpoints:{}
-{listed}",
+{entries}",
             self.protocol.name().to_uppercase(),
             if endpoints.is_empty() { " []" } else { "" }
         )
     }
 }
 
-/// A pod as an EndpointSlice lists it.
+/// An endpoint of an EndpointSlice: a pod's address, node and conditions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint {
-    /// The pod's name.
+    /// The pod's name, written to `targetRef`.
     pub pod: String,
-    /// The node that it is on.
+    /// The name of the node that runs the pod.
     pub node: String,
-    /// Its address.
+    /// The pod's IP address.
     pub address: Ipv4Addr,
-    /// Takes new connections.
+    /// The `ready` condition: the pod accepts new connections.
     pub ready: bool,
-    /// Answers on the connections that it has.
+    /// The `serving` condition: the pod can handle traffic, even if it is terminating.
     pub serving: bool,
-    /// Is about to end.
+    /// The `terminating` condition: the pod is shutting down.
     pub terminating: bool,
 }
 
 impl Endpoint {
-    /// The same while it ends: it answers, and is to get nothing new.
+    /// Marks the endpoint as terminating and not ready. It keeps serving, but should get no new
+    /// connections.
     #[must_use]
-    pub fn ending(self) -> Self {
+    pub fn into_terminating(self) -> Self {
         Self {
             ready: false,
             terminating: true,
@@ -206,7 +213,7 @@ impl Endpoint {
         }
     }
 
-    fn yaml(&self) -> String {
+    fn to_yaml(&self) -> String {
         let Self {
             pod,
             node,
@@ -245,12 +252,12 @@ impl From<&PodSpec> for Endpoint {
     }
 }
 
-/// The Nodes of a topology as YAML, without some of them.
-pub(crate) fn nodes_yaml(topology: &Topology, without: &[&str]) -> String {
-    let listed = topology.nodes.iter();
-    let listed = listed.filter(|it| !without.contains(&&*it.name));
-    let nodes = listed.map(|node| {
-        let addresses = topology.ip_families.addresses(node.address).into_iter();
+/// Renders the Node objects of a topology as YAML, omitting `absent_nodes`.
+pub(crate) fn nodes_yaml(topology: &Topology, absent_nodes: &[&str]) -> String {
+    let nodes = topology.nodes.iter();
+    let nodes = nodes.filter(|node| !absent_nodes.contains(&&*node.name));
+    let nodes = nodes.map(|node| {
+        let addresses = topology.ip_families.map_address(node.address).into_iter();
         let address = |ip| format!("    - type: InternalIP\n      address: {ip}\n");
         let addresses: String = addresses.map(address).collect();
         format!(
@@ -270,63 +277,63 @@ status:
     nodes.collect::<Vec<_>>().join("---\n")
 }
 
-/// A directory of manifests.
+/// A directory of YAML manifests for agents to read.
 #[derive(Clone, Debug)]
 pub struct Manifests {
     dir: PathBuf,
 }
 
 impl Manifests {
-    /// Makes the directory.
+    /// Creates the manifest directory, including any missing parents.
     pub fn create(dir: impl Into<PathBuf>) -> Result<Self> {
         let dir = dir.into();
         fs::create_dir_all(&dir).map_err(Error::io(dir.display()))?;
         Ok(Self { dir })
     }
 
-    /// Where it is.
+    /// Returns the path of the manifest directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Writes a Service, in place of the one that was there.
-    pub fn service(&self, service: &ServiceSpec) -> Result<()> {
-        self.write(&format!("{}.yaml", service.name), &service.yaml())
+    /// Writes or replaces the manifest of a Service.
+    pub fn write_service(&self, service: &ServiceSpec) -> Result<()> {
+        self.write_file(&format!("{}.yaml", service.name), &service.to_yaml())
     }
 
-    /// Writes a service's EndpointSlice, in place of the one that was there.
-    pub fn endpoints<E: Into<Endpoint>>(
+    /// Writes or replaces the EndpointSlice of a Service.
+    pub fn write_endpoints<E: Into<Endpoint>>(
         &self,
         service: &ServiceSpec,
         endpoints: impl IntoIterator<Item = E>,
     ) -> Result<()> {
         let endpoints: Vec<Endpoint> = endpoints.into_iter().map(Into::into).collect();
         let file = format!("{}-endpoints.yaml", service.name);
-        self.write(&file, &service.endpoints_yaml(&endpoints))
+        self.write_file(&file, &service.endpoints_yaml(&endpoints))
     }
 
-    /// Removes a Service and its EndpointSlice.
-    pub fn withdraw(&self, service: &str) -> Result<()> {
-        self.remove(&format!("{service}.yaml"))?;
-        self.remove(&format!("{service}-endpoints.yaml"))
+    /// Removes the manifests of a Service and its EndpointSlice.
+    pub fn remove_service(&self, service: &str) -> Result<()> {
+        self.remove_file(&format!("{service}.yaml"))?;
+        self.remove_file(&format!("{service}-endpoints.yaml"))
     }
 
-    /// Writes the Nodes of a topology.
-    pub fn nodes(&self, topology: &Topology) -> Result<()> {
-        self.write("nodes.yaml", &nodes_yaml(topology, &[]))
+    /// Writes the Node objects of a topology to `nodes.yaml`.
+    pub fn write_nodes(&self, topology: &Topology) -> Result<()> {
+        self.write_file("nodes.yaml", &nodes_yaml(topology, &[]))
     }
 
-    /// Writes a file so that a reader sees the old text or the new one: it is written
-    /// beside the directory and moved in.
-    pub fn write(&self, file: &str, text: &str) -> Result<()> {
+    /// Writes a file atomically: creates it outside the watched directory, then renames it into
+    /// place.
+    pub fn write_file(&self, file: &str, text: &str) -> Result<()> {
         let path = self.dir.join(file);
-        let draft = self.dir.with_extension(format!("{file}.draft"));
-        fs::write(&draft, text).map_err(Error::io(draft.display()))?;
-        fs::rename(&draft, &path).map_err(Error::io(path.display()))
+        let temp_path = self.dir.with_extension(format!("{file}.draft"));
+        fs::write(&temp_path, text).map_err(Error::io(temp_path.display()))?;
+        fs::rename(&temp_path, &path).map_err(Error::io(path.display()))
     }
 
-    /// Removes a file.
-    pub fn remove(&self, file: &str) -> Result<()> {
+    /// Removes a file from the manifest directory.
+    pub fn remove_file(&self, file: &str) -> Result<()> {
         let path = self.dir.join(file);
         fs::remove_file(&path).map_err(Error::io(path.display()))
     }
@@ -337,16 +344,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_service_reads_as_users_write_it() {
-        let asking = ServiceSpec::nest_server().by(Algorithm::Maglev).yaml();
+    fn service_yaml_contains_load_balancer_ip_only_if_the_address_is_requested() {
+        let with_address = ServiceSpec::nest_server()
+            .with_algorithm(Algorithm::Maglev)
+            .to_yaml();
         let expected = "apiVersion: v1\nkind: Service\nmetadata:\n  name: nest-server\n  \
             namespace: default\n  annotations:\n    naru.dev/algorithm: \"maglev\"\nspec:\n  \
             type: LoadBalancer\n  loadBalancerIP: 192.168.56.11\n  selector:\n    \
             app: nest-server\n  ports:\n    - protocol: TCP\n      port: 80\n      targetPort: 3000\n";
-        assert_eq!(asking, expected);
-        let of_pool = ServiceSpec::nest_server().from_pool();
+        assert_eq!(with_address, expected);
+        let from_pool = ServiceSpec::nest_server().with_pool_address();
         let line = "  loadBalancerIP: 192.168.56.11\n";
         let expected = expected.replace(line, "");
-        assert_eq!(of_pool.by(Algorithm::Maglev).yaml(), expected);
+        assert_eq!(
+            from_pool.with_algorithm(Algorithm::Maglev).to_yaml(),
+            expected
+        );
     }
 }

@@ -1,55 +1,56 @@
-//! The command `naru` on a machine of the lab, which reaches that machine's agent.
+//! Runs the `naru` command line on a lab node, connected to that node's agent.
 
 use std::{collections::BTreeMap, ffi::OsStr, path::PathBuf, process::Command};
 
 use crate::{
     error::{Error, Result},
-    host_command::run,
+    host_command::run_command,
     netns::NetNs,
 };
 
-/// The command, and where the agent has its files.
+/// The `naru` binary, and the namespace and directories that it needs to reach one agent.
 #[derive(Clone, Debug)]
-pub(crate) struct Naru {
-    pub(crate) program: PathBuf,
+pub(crate) struct NaruCli {
+    pub(crate) binary: PathBuf,
     pub(crate) namespace: NetNs,
-    pub(crate) pins: PathBuf,
-    pub(crate) state: PathBuf,
-    /// Where its socket is.
-    pub(crate) run: PathBuf,
+    pub(crate) pin_dir: PathBuf,
+    pub(crate) state_dir: PathBuf,
+    /// The directory that holds the agent's control socket.
+    pub(crate) run_dir: PathBuf,
 }
 
-impl Naru {
-    pub(crate) fn command<S: AsRef<OsStr>>(&self, args: &[S]) -> Command {
-        let mut command = self.namespace.command(&self.program);
-        command.args(args).arg("--pin-dir").arg(&self.pins);
-        command.arg("--state-dir").arg(&self.state);
-        if self.run != self.state {
-            command.arg("--run-dir").arg(&self.run);
+impl NaruCli {
+    pub(crate) fn build_command<S: AsRef<OsStr>>(&self, args: &[S]) -> Command {
+        let mut command = self.namespace.command(&self.binary);
+        command.args(args).arg("--pin-dir").arg(&self.pin_dir);
+        command.arg("--state-dir").arg(&self.state_dir);
+        if self.run_dir != self.state_dir {
+            command.arg("--run-dir").arg(&self.run_dir);
         }
         command
     }
 
-    /// By which a command that somebody types finds the agent.
+    /// Returns the environment variables with which a `naru` command finds the agent.
     pub(crate) fn environment(&self) -> BTreeMap<String, PathBuf> {
-        let all = [
-            ("NARU_PIN_DIR", &self.pins),
-            ("NARU_STATE_DIR", &self.state),
-            ("NARU_RUN_DIR", &self.run),
+        let variables = [
+            ("NARU_PIN_DIR", &self.pin_dir),
+            ("NARU_STATE_DIR", &self.state_dir),
+            ("NARU_RUN_DIR", &self.run_dir),
         ];
-        let all = all.into_iter();
-        all.map(|(name, dir)| (name.to_owned(), dir.clone()))
+        let variables = variables.into_iter();
+        variables
+            .map(|(name, dir)| (name.to_owned(), dir.clone()))
             .collect()
     }
 
-    /// What a command says.
-    pub(crate) fn cli<S: AsRef<OsStr>>(&self, args: &[S]) -> Result<String> {
-        run(&mut self.command(args))
+    /// Runs `naru` with `args` and returns its stdout.
+    pub(crate) fn run<S: AsRef<OsStr>>(&self, args: &[S]) -> Result<String> {
+        run_command(&mut self.build_command(args))
     }
 
-    /// What it says with `-o json`.
-    pub(crate) fn json(&self, args: &[&str]) -> Result<serde_json::Value> {
-        let text = self.cli(&[args, &["-o", "json"]].concat())?;
+    /// Runs `naru` with `args` and `-o json`, and parses the output.
+    pub(crate) fn run_json(&self, args: &[&str]) -> Result<serde_json::Value> {
+        let text = self.run(&[args, &["-o", "json"]].concat())?;
         let value = serde_json::from_str(&text);
         value.map_err(|error| Error::new(format!("naru {}", args.join(" ")), error))
     }

@@ -1,4 +1,4 @@
-//! A network namespace of a lab, and how to be in it.
+//! Runs commands and closures inside a network namespace of the lab.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -9,12 +9,12 @@ use std::thread;
 use nix::sched::{CloneFlags, setns};
 
 use crate::error::{Error, Result};
-use crate::host_command::{feed, run, tool};
+use crate::host_command::{run_command, run_with_stdin, system_command};
 
-/// Where `ip netns` keeps its namespaces.
-pub(crate) const DIR: &str = "/run/netns";
+/// The directory in which `ip netns` bind-mounts named namespaces.
+pub(crate) const NETNS_DIR: &str = "/run/netns";
 
-/// A network namespace, by its name for `ip netns`.
+/// A handle to a named network namespace, as managed by `ip netns`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NetNs {
     name: String,
@@ -25,20 +25,20 @@ impl NetNs {
         Self { name }
     }
 
-    /// Its name, as `ip netns` lists it.
+    /// Returns the namespace's name, as `ip netns` lists it.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// The file that stands for it.
+    /// Returns the path of the namespace's file under `/run/netns`.
     pub fn path(&self) -> PathBuf {
-        PathBuf::from(DIR).join(&self.name)
+        PathBuf::from(NETNS_DIR).join(&self.name)
     }
 
-    /// A command that will run in this network namespace, and only in that: mounts stay
-    /// as they are, so bpffs and cgroups are seen (`ip netns exec` would hide them).
+    /// Builds a command that runs in this network namespace. Uses `nsenter`, which keeps the mount
+    /// namespace, because `ip netns exec` would hide bpffs and the cgroup mounts.
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
-        let mut command = tool("nsenter");
+        let mut command = system_command("nsenter");
         command
             .arg(format!("--net={}", self.path().display()))
             .arg("--")
@@ -46,56 +46,61 @@ impl NetNs {
         command
     }
 
-    /// Runs a command here to its end and gives back what it wrote to stdout.
+    /// Runs a command in this namespace, waits for it to exit, and returns its stdout.
     pub fn run<S: AsRef<OsStr>>(&self, program: &str, args: &[S]) -> Result<String> {
-        run(self.command(program).args(args))
+        run_command(self.command(program).args(args))
     }
 
-    /// Runs a command here to its end, fed through stdin, and gives back what it wrote.
-    pub fn feed<S: AsRef<OsStr>>(&self, program: &str, args: &[S], input: &str) -> Result<String> {
-        feed(self.command(program).args(args), input)
+    /// Runs a command in this namespace with `input` on its stdin, and returns its stdout.
+    pub fn run_with_stdin<S: AsRef<OsStr>>(
+        &self,
+        program: &str,
+        args: &[S],
+        input: &str,
+    ) -> Result<String> {
+        run_with_stdin(self.command(program).args(args), input)
     }
 
-    /// Runs a shell's lines here, and gives back what they wrote to stdout.
-    pub fn sh(&self, lines: &str) -> Result<String> {
-        self.run("sh", &["-ec", lines])
+    /// Runs a script with `sh -e` in this namespace and returns its stdout.
+    pub fn run_shell(&self, script: &str) -> Result<String> {
+        self.run("sh", &["-ec", script])
     }
 
-    /// Runs a closure on a thread of its own in this namespace: sockets that it makes
-    /// are here, and stay here.
-    pub fn enter<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Result<T> {
+    /// Runs a closure on a new thread in this namespace and waits for its result. Sockets that the
+    /// closure creates stay in this namespace.
+    pub fn run_inside<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Result<T> {
         thread::scope(|scope| {
-            let inside = scope.spawn(|| self.join().map(|()| work()));
-            inside
+            let handle = scope.spawn(|| self.move_current_thread_in().map(|()| work()));
+            handle
                 .join()
                 .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         })
     }
 
-    /// Like [`enter`](Self::enter), without waiting for the end.
-    pub fn spawn<T: Send + 'static>(
+    /// Runs a closure on a new thread in this namespace, without waiting for it to finish.
+    pub fn spawn_thread<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> thread::JoinHandle<Result<T>> {
         let namespace = self.clone();
-        thread::spawn(move || namespace.join().map(|()| work()))
+        thread::spawn(move || namespace.move_current_thread_in().map(|()| work()))
     }
 
-    /// The MAC address of a device in here.
-    pub fn mac(&self, device: &str) -> Result<[u8; 6]> {
-        let found = self.enter(|| -> Result<Option<[u8; 6]>> {
-            let all = nix::ifaddrs::getifaddrs()
-                .map_err(Error::io(format!("devices of {}", self.name)))?;
-            Ok(all
+    /// Returns the MAC address of a network device in this namespace.
+    pub fn mac_address(&self, device: &str) -> Result<[u8; 6]> {
+        let found = self.run_inside(|| -> Result<Option<[u8; 6]>> {
+            let interfaces = nix::ifaddrs::getifaddrs()
+                .map_err(Error::io(format!("listing the devices of {}", self.name)))?;
+            Ok(interfaces
                 .filter(|interface| interface.interface_name == device)
                 .find_map(|interface| interface.address?.as_link_addr()?.addr()))
         })??;
         found.ok_or_else(|| Error::new(&self.name, format!("there is no device {device}")))
     }
 
-    /// Sets a sysctl of this namespace, by its path below `/proc/sys/net`.
-    pub fn sysctl(&self, settings: &[(&str, &str)]) -> Result<()> {
-        self.enter(|| {
+    /// Sets sysctls in this namespace. Each key is a path relative to `/proc/sys/net`.
+    pub fn set_sysctls(&self, settings: &[(&str, &str)]) -> Result<()> {
+        self.run_inside(|| {
             for (key, value) in settings {
                 let path = format!("/proc/sys/net/{key}");
                 std::fs::write(&path, value)
@@ -105,13 +110,18 @@ impl NetNs {
         })?
     }
 
-    /// Feeds lines to `ip` in this namespace; far quicker than a process a line.
-    pub fn ip(&self, lines: &str) -> Result<()> {
-        feed(tool("ip").args(["-n", &self.name, "-batch", "-"]), lines).map(drop)
+    /// Runs `ip` commands, one per line, in this namespace. A single `ip -batch` is much faster
+    /// than one process per command.
+    pub fn run_ip_batch(&self, lines: &str) -> Result<()> {
+        run_with_stdin(
+            system_command("ip").args(["-n", &self.name, "-batch", "-"]),
+            lines,
+        )
+        .map(drop)
     }
 
-    /// Takes the calling thread into this namespace, for good.
-    fn join(&self) -> Result<()> {
+    /// Moves the calling thread into this namespace permanently.
+    fn move_current_thread_in(&self) -> Result<()> {
         let path = self.path();
         let file = File::open(&path).map_err(Error::io(path.display()))?;
         setns(file, CloneFlags::CLONE_NEWNET)

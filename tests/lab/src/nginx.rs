@@ -1,22 +1,24 @@
-//! nginx as a pod: a fixed answer, from one process.
+//! Generates the configuration for a single-process nginx pod that returns a fixed response.
 
 use std::{fs, path::Path};
 
 use crate::error::{Error, Result};
 
-/// Where a pod's server has much to send.
-pub const BULK: &str = "/bulk";
-/// How much that is.
+/// The URL path at which an nginx pod serves a large file.
+pub const BULK_PATH: &str = "/bulk";
+/// Size in bytes of the file at [`BULK_PATH`].
 pub const BULK_BYTES: u64 = 4 << 20;
 
-/// Writes the configuration of a pod's server, which listens there (`PORT` or `ADDRESS:PORT`), and
-/// writes a line for each request to standard output where it is to `log`. With a port alone, it listens at
-/// the next one as well: for a second service, whose connections are not in the way of the first one's.
-/// At [`BULK`] it has [`BULK_BYTES`].
-pub(crate) fn write(path: &Path, name: &str, listen: &str, log: bool) -> Result<()> {
+/// Writes the nginx configuration of a pod, and the file of [`BULK_BYTES`] bytes that it serves at
+/// [`BULK_PATH`].
+///
+/// `listen` is `PORT` or `ADDRESS:PORT`. With only a port, nginx also listens on the next port, so
+/// that a second Service can use it without its connections colliding with those of the first. If
+/// `log` is true, nginx logs each request to stdout.
+pub(crate) fn write_config(path: &Path, name: &str, listen: &str, log: bool) -> Result<()> {
     let base = path.with_extension("");
     let bulk = path.with_extension("bulk");
-    let second = listen.parse::<u16>().map_or_else(
+    let second_listen = listen.parse::<u16>().map_or_else(
         |_| String::new(),
         |port| format!("\n        listen {} backlog=4096;", port + 1),
     );
@@ -28,13 +30,13 @@ error_log stderr;
 events {{ worker_connections 4096; }}
 http {{
 {}    server {{
-        listen {listen} backlog=4096;{second}
+        listen {listen} backlog=4096;{second_listen}
         location / {{
             default_type text/plain;
             add_header x-pod {name};
             return 200 \"{name}\\n\";
         }}
-        location = {BULK} {{
+        location = {BULK_PATH} {{
             sendfile on;
             alias {};
         }}
@@ -42,17 +44,17 @@ http {{
 }}
 ",
         base.display(),
-        http(&base, log),
+        common_http_directives(&base, log),
         bulk.display(),
     );
-    let bulk = fs::File::create(&bulk).and_then(|it| it.set_len(BULK_BYTES));
+    let bulk = fs::File::create(&bulk).and_then(|file| file.set_len(BULK_BYTES));
     bulk.and_then(|()| fs::write(path, text))
         .map_err(Error::io(path.display()))
 }
 
-/// What is common to servers of HTTP. Nothing of the machine's own nginx is read or written: no
-/// logs, and no directories for what requests bring.
-pub(crate) fn http(base: &Path, log: bool) -> String {
+/// Returns the common directives of the `http` block. They redirect the access log and the
+/// temporary directories, so that no file of the host's nginx installation is used.
+pub(crate) fn common_http_directives(base: &Path, log: bool) -> String {
     let log = if log { "/dev/stdout lab" } else { "off" };
     let base = base.display();
     format!(

@@ -1,4 +1,4 @@
-//! The processes that are the pods.
+//! Runs the server processes that act as pods.
 
 use std::net::{SocketAddr, TcpStream};
 use std::ops::Deref;
@@ -7,25 +7,27 @@ use std::process::Command;
 use std::time::Duration;
 
 use crate::error::{Error, Result};
-use crate::ip_families::twin;
+use crate::ip_families::to_lab_ipv6;
 use crate::netns::NetNs;
 use crate::nginx;
 use crate::process::Process;
 use crate::topology::{PodKind, PodSpec};
 
-/// How long a pod may take to serve.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Timeout for a pod to start accepting connections.
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A server in its namespace. Its address and links stay while it is down.
+/// A server process in its own network namespace. The namespace keeps its address and links while
+/// the process is stopped.
 #[derive(Debug)]
 pub struct Pod {
     spec: PodSpec,
     namespace: NetNs,
-    program: PathBuf,
+    lab_binary: PathBuf,
     process: Process,
 }
 
-/// One that is asked to end serves for two more seconds and finishes what it has begun.
+/// Gives access to the pod's process. After SIGTERM, an echo pod serves for two more seconds and
+/// then finishes its open requests.
 impl Deref for Pod {
     type Target = Process;
 
@@ -41,48 +43,51 @@ impl Pod {
             process: Process::new(format!("pod {}", spec.name), log),
             spec,
             namespace,
-            program: program.to_owned(),
+            lab_binary: program.to_owned(),
         }
     }
 
-    /// What it was made from.
+    /// Returns the specification that the pod was created from.
     pub fn spec(&self) -> &PodSpec {
         &self.spec
     }
 
-    /// Its name.
+    /// Returns the pod's name.
     pub fn name(&self) -> &str {
         &self.spec.name
     }
 
-    /// Its namespace.
+    /// Returns the pod's network namespace.
     pub fn namespace(&self) -> &NetNs {
         &self.namespace
     }
 
-    /// Starts it again (nothing happens where it runs); returns when it serves.
+    /// Starts the pod's server unless it is already running, and waits until it accepts
+    /// connections.
     pub fn start(&self) -> Result<()> {
-        self.launch()?;
-        self.wait_serving()
+        self.spawn_server()?;
+        self.wait_until_serving()
     }
 
-    /// Starts the process, where it does not run, without waiting for it to serve.
-    pub(crate) fn launch(&self) -> Result<()> {
+    /// Spawns the pod's server unless it is already running, without waiting for it to accept
+    /// connections.
+    pub(crate) fn spawn_server(&self) -> Result<()> {
         match self.is_running() {
             true => Ok(()),
-            false => self.process.launch(&mut self.server()?),
+            false => self.process.spawn(&mut self.build_server_command()?),
         }
     }
 
-    /// Waits until it serves, seen from its own namespace.
-    pub(crate) fn wait_serving(&self) -> Result<()> {
-        let to = SocketAddr::from((self.spec.address, self.spec.port));
-        let connect = || TcpStream::connect_timeout(&to, Duration::from_millis(200));
-        let serves = || connect().map(drop).map_err(Error::io(to));
-        self.namespace.enter(|| self.wait_ready(PATIENCE, serves))?
+    /// Waits until a TCP connection from the pod's own namespace to its port succeeds.
+    pub(crate) fn wait_until_serving(&self) -> Result<()> {
+        let server_addr = SocketAddr::from((self.spec.address, self.spec.port));
+        let connect = || TcpStream::connect_timeout(&server_addr, Duration::from_millis(200));
+        let check_serving = || connect().map(drop).map_err(Error::io(server_addr));
+        self.namespace
+            .run_inside(|| self.wait_ready(START_TIMEOUT, check_serving))?
     }
 
-    fn server(&self) -> Result<Command> {
+    fn build_server_command(&self) -> Result<Command> {
         let PodSpec {
             name,
             address,
@@ -92,16 +97,19 @@ impl Pod {
         } = &self.spec;
         let echo = |address: &str| {
             let args = format!("pod --name {name} --listen {address}:{port}");
-            (self.program.as_path(), args)
+            (self.lab_binary.as_path(), args)
         };
         let (program, args) = match kind {
             PodKind::Echo => echo(&address.to_string()),
-            PodKind::EchoDual => echo(&format!("[{}]:{port} --listen {address}", twin(*address))),
-            PodKind::EchoAny => echo("0.0.0.0"),
-            PodKind::Http => {
+            PodKind::EchoDualStack => echo(&format!(
+                "[{}]:{port} --listen {address}",
+                to_lab_ipv6(*address)
+            )),
+            PodKind::EchoAnyAddress => echo("0.0.0.0"),
+            PodKind::Nginx => {
                 let config = self.log_file().with_extension("conf");
-                // At every address that is routed to the pod.
-                nginx::write(&config, name, &port.to_string(), false)?;
+                // Listen on the wildcard address, to serve every address that is routed to the pod.
+                nginx::write_config(&config, name, &port.to_string(), false)?;
                 let args = format!("-e stderr -c {}", config.display());
                 (Path::new("nginx"), args)
             }

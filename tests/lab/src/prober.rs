@@ -1,4 +1,4 @@
-//! Requests at a steady pace over UDP, each with a number of its own.
+//! Sends numbered UDP probes at a fixed interval and records which ones are answered.
 
 use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
@@ -8,182 +8,195 @@ use std::time::{Duration, Instant};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
-use crate::background::{Background, Shared};
+use crate::background::{BackgroundTask, TaskState};
 use crate::error::Error;
 use crate::netns::NetNs;
-use crate::timeline::{Probe, Requests};
+use crate::timeline::{UdpProbe, UdpProbeLog};
 
-/// How long an answer is waited for; what comes later is lost.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// What a request begins with, by which pods know to send it back.
-pub const MARK: &str = "probe ";
+/// Time to wait for a reply before a probe counts as lost.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+/// The payload prefix of a probe. Pods echo datagrams that start with this prefix.
+pub const PROBE_PREFIX: &str = "probe ";
 
-/// Ports of clients. Each is taken in turn by all probers together: one that was used a
-/// moment ago would be an old flow to the balancer.
-const PORTS: std::ops::Range<u32> = 10_000..65_000;
+/// The source port range. All probers cycle through it together, because the load balancer would
+/// treat a recently used port as an existing flow.
+const SOURCE_PORTS: std::ops::Range<u32> = 10_000..65_000;
 static NEXT_PORT: AtomicU32 = AtomicU32::new(0);
 
-/// Where requests come from.
+/// Selects how a UDP prober chooses its source ports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ports {
-    /// Each from a port of its own: a new flow every time.
-    Fresh,
-    /// From so many ports in turn: flows that go on.
+pub enum SourcePorts {
+    /// Each probe uses a new source port and so starts a new flow.
+    NewPerProbe,
+    /// Probes cycle through this number of source ports, which form long-lived flows.
     Fixed(usize),
 }
 
-/// Requests that go on until told to stop; the newest may still be answered.
-pub type Prober = Background<Requests>;
+/// A background task that sends UDP probes until it is stopped. In a snapshot, the latest probes
+/// may still be awaiting replies.
+pub type UdpProber = BackgroundTask<UdpProbeLog>;
 
-impl Prober {
-    /// Asks `to` from a namespace once every `period`; times count from `began`.
+impl UdpProber {
+    /// Starts sending a probe from `namespace` to `target` every `period`. Timestamps are relative
+    /// to `start_time`.
     pub fn start(
         namespace: &NetNs,
-        to: SocketAddr,
+        target: SocketAddr,
         period: Duration,
-        ports: Ports,
-        began: Instant,
+        ports: SourcePorts,
+        start_time: Instant,
     ) -> Self {
-        Self::run(namespace, Requests::default(), move |shared| {
-            let task = Task {
+        Self::spawn(namespace, UdpProbeLog::default(), move |shared| {
+            let task = UdpProbeTask {
                 shared,
-                to,
+                target,
                 period,
-                ports,
-                began,
+                source_ports: ports,
+                start_time,
                 sockets: Vec::new(),
             };
-            task.run().map_err(Error::io(format!("asking udp {to}")))
+            task.run()
+                .map_err(Error::io(format!("sending UDP probes to {target}")))
         })
     }
 }
 
-struct Task<'a> {
-    shared: &'a Shared<Requests>,
-    to: SocketAddr,
+struct UdpProbeTask<'a> {
+    shared: &'a TaskState<UdpProbeLog>,
+    target: SocketAddr,
     period: Duration,
-    ports: Ports,
-    began: Instant,
-    /// Each with the time at which it was last used.
+    source_ports: SourcePorts,
+    start_time: Instant,
+    /// The open sockets, each with the time of its last probe.
     sockets: Vec<(UdpSocket, Instant)>,
 }
 
-// === impl Task ===
+// === impl UdpProbeTask ===
 
-impl Task<'_> {
+impl UdpProbeTask<'_> {
     fn run(mut self) -> io::Result<()> {
-        let mut next = Instant::now();
-        while !self.shared.is_stopped() {
-            self.send()?;
-            // Whoever was held up does not catch up in a burst.
-            next = (next + self.period).max(Instant::now());
-            self.receive_until(next)?;
+        let mut next_send = Instant::now();
+        while !self.shared.is_stop_requested() {
+            self.send_probe()?;
+            // After a delay, skip the missed probes instead of sending them in a burst.
+            next_send = (next_send + self.period).max(Instant::now());
+            self.receive_until(next_send)?;
         }
-        let last = Instant::now() + PATIENCE;
-        while Instant::now() < last && self.is_waiting() {
+        let deadline = Instant::now() + REPLY_TIMEOUT;
+        while Instant::now() < deadline && self.has_pending_probes() {
             self.receive_until(Instant::now() + self.period)?;
         }
         Ok(())
     }
 
-    fn send(&mut self) -> io::Result<()> {
-        let number = self.shared.lock().0.len();
-        let index = match self.ports {
-            Ports::Fixed(count) if self.sockets.len() >= count => number % count,
+    fn send_probe(&mut self) -> io::Result<()> {
+        let number = self.shared.lock_results().0.len();
+        let index = match self.source_ports {
+            SourcePorts::Fixed(count) if self.sockets.len() >= count => number % count,
             _ => {
-                let socket = bind()?;
+                let socket = bind_next_port()?;
                 socket.set_nonblocking(true)?;
-                // From nowhere else may answers come.
-                socket.connect(self.to)?;
+                // A connected socket accepts replies only from the target address.
+                socket.connect(self.target)?;
                 self.sockets.push((socket, Instant::now()));
                 self.sockets.len() - 1
             }
         };
-        let (socket, used) = &mut self.sockets[index];
-        *used = Instant::now();
-        let sent = self.began.elapsed();
-        self.shared.lock().0.push(Probe { sent, answer: None });
-        // What cannot be sent is lost: no route, or the error that an earlier one met.
-        let _ = socket.send(format!("{MARK}{number}").as_bytes());
+        let (socket, last_used) = &mut self.sockets[index];
+        *last_used = Instant::now();
+        let sent = self.start_time.elapsed();
+        self.shared.lock_results().0.push(UdpProbe {
+            sent_at: sent,
+            reply: None,
+        });
+        // A probe that cannot be sent counts as lost. The cause is a missing route, or a pending
+        // ICMP error from an earlier probe.
+        let _ = socket.send(format!("{PROBE_PREFIX}{number}").as_bytes());
         Ok(())
     }
 
-    /// Takes what comes until then.
-    fn receive_until(&mut self, until: Instant) -> io::Result<()> {
+    /// Receives and records replies until `deadline`.
+    fn receive_until(&mut self, deadline: Instant) -> io::Result<()> {
         loop {
-            let left = until.saturating_duration_since(Instant::now());
-            let ready = self.wait(left)?;
-            let at = self.began.elapsed();
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let ready = self.poll_readable(remaining)?;
+            let received_at = self.start_time.elapsed();
             for index in ready.into_iter().rev() {
-                let done = self.take(index, at);
-                if done && self.ports == Ports::Fresh {
+                let answered = self.drain_socket(index, received_at);
+                if answered && self.source_ports == SourcePorts::NewPerProbe {
                     self.sockets.swap_remove(index);
                 }
             }
-            if self.ports == Ports::Fresh {
-                self.sockets.retain(|(_, used)| used.elapsed() < PATIENCE);
+            if self.source_ports == SourcePorts::NewPerProbe {
+                self.sockets
+                    .retain(|(_, last_used)| last_used.elapsed() < REPLY_TIMEOUT);
             }
-            if Instant::now() >= until {
+            if Instant::now() >= deadline {
                 return Ok(());
             }
         }
     }
 
-    /// The sockets that have something, by their index.
-    fn wait(&self, left: Duration) -> io::Result<Vec<usize>> {
+    /// Polls the sockets for up to `remaining`, and returns the indices of the readable ones.
+    fn poll_readable(&self, remaining: Duration) -> io::Result<Vec<usize>> {
         let sockets = self.sockets.iter().map(|(socket, _)| socket.as_fd());
         let mut polled: Vec<PollFd<'_>> = sockets
-            .map(|it| PollFd::new(it, PollFlags::POLLIN))
+            .map(|fd| PollFd::new(fd, PollFlags::POLLIN))
             .collect();
-        // A part of a millisecond is a whole one: the next round sees to the rest.
-        let left = left.as_micros().div_ceil(1000).min(1000) as u16;
-        poll(&mut polled, PollTimeout::from(left))?;
+        // Round up to whole milliseconds and cap at one second. The caller loops until its
+        // deadline.
+        let remaining = remaining.as_micros().div_ceil(1000).min(1000) as u16;
+        poll(&mut polled, PollTimeout::from(remaining))?;
         let ready = polled.iter().enumerate();
         Ok(ready
-            .filter(|(_, it)| it.any().unwrap_or(false))
+            .filter(|(_, fd)| fd.any().unwrap_or(false))
             .map(|(index, _)| index)
             .collect())
     }
 
-    /// Reads a socket empty; says whether an answer was there.
-    fn take(&self, index: usize, at: Duration) -> bool {
+    /// Reads all pending datagrams from a socket. Returns whether one of them was a probe reply.
+    fn drain_socket(&self, index: usize, received_at: Duration) -> bool {
         let mut buffer = [0; 512];
         let mut answered = false;
         loop {
             match self.sockets[index].0.recv(&mut buffer) {
-                Ok(length) => answered |= self.count(&buffer[..length], at),
-                // The report of an unreachable port; who asks may still be answered.
+                Ok(length) => answered |= self.record_reply(&buffer[..length], received_at),
+                // Ignore ICMP port-unreachable errors, because a reply may still be queued.
                 Err(error) if error.kind() != ErrorKind::WouldBlock => {}
                 Err(_) => return answered,
             }
         }
     }
 
-    fn count(&self, answer: &[u8], at: Duration) -> bool {
-        let Some((pod, number)) = parse(answer) else {
+    fn record_reply(&self, reply: &[u8], received_at: Duration) -> bool {
+        let Some((pod, number)) = parse_reply(reply) else {
             return false;
         };
-        if let Some(probe) = self.shared.lock().0.get_mut(number)
-            && probe.answer.is_none()
+        if let Some(probe) = self.shared.lock_results().0.get_mut(number)
+            && probe.reply.is_none()
         {
-            probe.answer = Some((at, pod.to_owned()));
+            probe.reply = Some((received_at, pod.to_owned()));
         }
         true
     }
 
-    fn is_waiting(&self) -> bool {
-        let since = self.began.elapsed().saturating_sub(PATIENCE);
-        let requests = self.shared.lock();
-        let recent = requests.0.iter().rev().take_while(|it| it.sent >= since);
-        recent.into_iter().any(|it| it.answer.is_none())
+    fn has_pending_probes(&self) -> bool {
+        let since = self.start_time.elapsed().saturating_sub(REPLY_TIMEOUT);
+        let requests = self.shared.lock_results();
+        let recent = requests
+            .0
+            .iter()
+            .rev()
+            .take_while(|probe| probe.sent_at >= since);
+        recent.into_iter().any(|probe| probe.reply.is_none())
     }
 }
 
-/// A socket at the next port that is free.
-fn bind() -> io::Result<UdpSocket> {
+/// Binds a UDP socket to the next free port in `SOURCE_PORTS`.
+fn bind_next_port() -> io::Result<UdpSocket> {
     loop {
-        let turn = NEXT_PORT.fetch_add(1, Ordering::Relaxed) % PORTS.len() as u32;
-        let port = (PORTS.start + turn) as u16;
+        let offset = NEXT_PORT.fetch_add(1, Ordering::Relaxed) % SOURCE_PORTS.len() as u32;
+        let port = (SOURCE_PORTS.start + offset) as u16;
         match UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)) {
             Err(error) if error.kind() == ErrorKind::AddrInUse => {}
             bound => return bound,
@@ -191,10 +204,10 @@ fn bind() -> io::Result<UdpSocket> {
     }
 }
 
-/// The pod, and the number of the request that it answers.
-fn parse(answer: &[u8]) -> Option<(&str, usize)> {
-    let (pod, request) = std::str::from_utf8(answer).ok()?.split_once('\n')?;
-    Some((pod, request.strip_prefix(MARK)?.parse().ok()?))
+/// Parses a probe reply into the pod's name and the probe's sequence number.
+fn parse_reply(reply: &[u8]) -> Option<(&str, usize)> {
+    let (pod, request) = std::str::from_utf8(reply).ok()?.split_once('\n')?;
+    Some((pod, request.strip_prefix(PROBE_PREFIX)?.parse().ok()?))
 }
 
 #[cfg(test)]
@@ -202,9 +215,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_name_the_request() {
-        assert_eq!(parse(b"web-1\nprobe 17"), Some(("web-1", 17)));
-        assert_eq!(parse(b"web-1"), None);
-        assert_eq!(parse(b"web-1\nprobe x"), None);
+    fn probe_reply_parses_into_pod_and_sequence_number_unless_malformed() {
+        assert_eq!(parse_reply(b"web-1\nprobe 17"), Some(("web-1", 17)));
+        assert_eq!(parse_reply(b"web-1"), None);
+        assert_eq!(parse_reply(b"web-1\nprobe x"), None);
     }
 }

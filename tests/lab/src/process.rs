@@ -1,4 +1,4 @@
-//! The programs that a lab runs: agents, pods and other people's servers.
+//! Manages the lab's child processes: agents, pods and third-party servers.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -13,27 +13,33 @@ use nix::unistd::Pid;
 
 use crate::cleanup_lock;
 use crate::error::{Error, Result};
-use crate::host_command::not_started;
+use crate::host_command::spawn_error;
 use crate::netns::NetNs;
-use crate::wait::until;
+use crate::wait::retry_until_ok;
 
-/// So much of a log is told where something goes wrong.
-const TOLD: usize = 20;
+/// Number of log lines to include in the error when a process does not become ready.
+const LOG_TAIL_LINES: usize = 20;
 
-/// A program that may be held, ended and started again. Dropping it ends it.
+/// A child process that can be paused, stopped and restarted. Dropping this value kills the
+/// process.
 #[derive(Debug)]
 pub struct Process {
-    /// What it is, for errors.
-    what: String,
-    log: PathBuf,
+    /// A description of the process for error messages, such as `agent on nuc01`.
+    description: String,
+    log_path: PathBuf,
     child: Mutex<Option<Child>>,
 }
 
 impl NetNs {
-    /// Starts a server here that stays in the foreground; what it says is added to `log`.
-    pub fn start<S: AsRef<OsStr>>(&self, program: &str, args: &[S], log: &Path) -> Result<Process> {
+    /// Spawns a foreground server in this namespace and appends its stdout and stderr to `log`.
+    pub fn spawn_process<S: AsRef<OsStr>>(
+        &self,
+        program: &str,
+        args: &[S],
+        log: &Path,
+    ) -> Result<Process> {
         let process = Process::new(program, log);
-        process.launch(self.command(program).args(args))?;
+        process.spawn(self.command(program).args(args))?;
         Ok(process)
     }
 }
@@ -41,126 +47,136 @@ impl NetNs {
 // === impl Process ===
 
 impl Process {
-    /// One that does not run yet.
-    pub(crate) fn new(what: impl Into<String>, log: impl Into<PathBuf>) -> Self {
+    /// Creates a handle for a process that has not been spawned yet.
+    pub(crate) fn new(description: impl Into<String>, log: impl Into<PathBuf>) -> Self {
         Self {
-            what: what.into(),
-            log: log.into(),
+            description: description.into(),
+            log_path: log.into(),
             child: Mutex::default(),
         }
     }
 
-    /// Runs this command as it.
-    pub(crate) fn launch(&self, command: &mut Command) -> Result<()> {
-        let _gate = cleanup_lock::hold();
-        let log = File::options().create(true).append(true).open(&self.log);
-        let both = log.and_then(|log| Ok((log.try_clone()?, log)));
-        let (out, err) = both.map_err(Error::io(self.log.display()))?;
+    /// Spawns `command` as this process, with stdout and stderr appended to the log file.
+    pub(crate) fn spawn(&self, command: &mut Command) -> Result<()> {
+        let _guard = cleanup_lock::block_cleanup();
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(&self.log_path);
+        let handles = log.and_then(|log| Ok((log.try_clone()?, log)));
+        let (out, err) = handles.map_err(Error::io(self.log_path.display()))?;
         command.stdin(Stdio::null()).stdout(out).stderr(err);
-        // Ctrl-C is for the lab, which ends what it has started in order.
+        // A separate process group keeps Ctrl-C from reaching the child, so the lab can stop its
+        // processes in order.
         let child = command.process_group(0).spawn();
-        *self.child() = Some(child.map_err(|error| not_started(command, error))?);
+        *self.lock_child() = Some(child.map_err(|error| spawn_error(command, error))?);
         Ok(())
     }
 
-    /// Waits until it is ready; tells the end of its log where it ends or takes too long.
+    /// Retries `check_ready` until it succeeds. If the process exits or the timeout expires,
+    /// returns an error with the tail of the log.
     pub(crate) fn wait_ready(
         &self,
-        patience: Duration,
-        mut ready: impl FnMut() -> Result<()>,
+        timeout: Duration,
+        mut check_ready: impl FnMut() -> Result<()>,
     ) -> Result<()> {
-        let waited = until(patience, || match ready() {
+        let result = retry_until_ok(timeout, || match check_ready() {
             Err(error) if self.is_running() => Err(error),
-            Err(_) => Ok(Err(self.error("has ended"))),
+            Err(_) => Ok(Err(self.make_error("has exited"))),
             Ok(()) => Ok(Ok(())),
         });
-        waited.flatten().map_err(|error| {
-            let log = self.log();
+        result.flatten().map_err(|error| {
+            let log = self.read_log();
             let lines: Vec<&str> = log.lines().collect();
-            let end = lines[lines.len().saturating_sub(TOLD)..].join("\n");
-            self.error(format!("is not ready: {error}; its log:\n{end}"))
+            let tail = lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n");
+            self.make_error(format!("is not ready: {error}; its log:\n{tail}"))
         })
     }
 
-    /// Its number, while it runs.
+    /// Returns the process ID, or `None` if the process is not running.
     pub fn pid(&self) -> Option<u32> {
-        let mut child = self.child();
-        let running = child.as_mut()?.try_wait().is_ok_and(|it| it.is_none());
+        let mut child = self.lock_child();
+        let running = child
+            .as_mut()?
+            .try_wait()
+            .is_ok_and(|exit_status| exit_status.is_none());
         child.as_ref().filter(|_| running).map(Child::id)
     }
 
-    /// Whether it runs.
+    /// Returns whether the process has been spawned and has not exited.
     pub fn is_running(&self) -> bool {
         self.pid().is_some()
     }
 
-    /// Ends it at once, as a crash would: SIGKILL.
+    /// Kills the process with SIGKILL, which simulates a crash, and reaps it.
     pub fn kill(&self) -> Result<()> {
-        let Some(mut child) = self.child().take() else {
+        let Some(mut child) = self.lock_child().take() else {
             return Ok(());
         };
-        let ended = child.kill().and_then(|()| child.wait());
-        ended.map(drop).map_err(|error| self.error(error))
+        let exit_status = child.kill().and_then(|()| child.wait());
+        exit_status
+            .map(drop)
+            .map_err(|error| self.make_error(error))
     }
 
-    /// Asks it to end: SIGTERM.
+    /// Sends SIGTERM to the process, without waiting for it to exit.
     pub fn terminate(&self) -> Result<()> {
-        self.send(Signal::SIGTERM)
+        self.send_signal(Signal::SIGTERM)
     }
 
-    /// Waits until it has ended after that, for so long.
-    pub fn wait_ended(&self, patience: Duration) -> Result<()> {
-        until(patience, || match self.is_running() {
-            true => Err(self.error("has not ended, as it was asked to")),
+    /// Waits up to `timeout` for the process to exit.
+    pub fn wait_for_exit(&self, timeout: Duration) -> Result<()> {
+        retry_until_ok(timeout, || match self.is_running() {
+            true => Err(self.make_error("did not exit in time")),
             false => Ok(()),
         })
     }
 
-    /// Makes it read its source again: SIGHUP.
+    /// Sends SIGHUP, which makes the process reload its configuration.
     pub fn reload(&self) -> Result<()> {
-        self.send(Signal::SIGHUP)
+        self.send_signal(Signal::SIGHUP)
     }
 
-    /// Holds it where it is, as a machine that hangs would: SIGSTOP.
+    /// Suspends the process with SIGSTOP, which simulates a hang.
     pub fn pause(&self) -> Result<()> {
-        self.send(Signal::SIGSTOP)
+        self.send_signal(Signal::SIGSTOP)
     }
 
-    /// Lets it go on: SIGCONT.
+    /// Resumes a suspended process with SIGCONT.
     pub fn resume(&self) -> Result<()> {
-        self.send(Signal::SIGCONT)
+        self.send_signal(Signal::SIGCONT)
     }
 
-    /// Nothing happens where it does not run.
-    fn send(&self, signal: Signal) -> Result<()> {
+    /// Sends a signal to the process. Does nothing if the process is not running.
+    fn send_signal(&self, signal: Signal) -> Result<()> {
         let pid = self.pid().and_then(|pid| i32::try_from(pid).ok());
-        // Until it has been waited for, its number is its own.
+        // The PID cannot be reused until the child has been reaped.
         pid.map_or(Ok(()), |pid| kill(Pid::from_raw(pid), signal))
-            .map_err(|errno| self.error(errno))
+            .map_err(|errno| self.make_error(errno))
     }
 
-    /// What it has said so far.
-    pub fn log(&self) -> String {
-        fs::read_to_string(&self.log).unwrap_or_default()
+    /// Returns the contents of the process's log file.
+    pub fn read_log(&self) -> String {
+        fs::read_to_string(&self.log_path).unwrap_or_default()
     }
 
-    /// Where that is written.
+    /// Returns the path of the file that receives the process's stdout and stderr.
     pub fn log_file(&self) -> &Path {
-        &self.log
+        &self.log_path
     }
 
-    pub(crate) fn error(&self, reason: impl ToString) -> Error {
-        Error::new(&self.what, reason.to_string())
+    pub(crate) fn make_error(&self, reason: impl ToString) -> Error {
+        Error::new(&self.description, reason.to_string())
     }
 
-    fn child(&self) -> MutexGuard<'_, Option<Child>> {
+    fn lock_child(&self) -> MutexGuard<'_, Option<Child>> {
         self.child.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // The namespace's clean-up ends what is left in any case.
+        // Errors are ignored, because the lab's cleanup kills any process left in its namespaces.
         let _ = self.kill();
     }
 }

@@ -1,6 +1,7 @@
-//! Checks from one client that addresses lead to the lab's web server, over TCP and UDP.
+//! Checks that a client can reach the lab's pod server at a given address, over TCP and UDP.
 //!
-//! `naru-lab reach` runs the checks, so that the client can be a process in a pod or in a node's cgroup.
+//! The checks run in `naru-lab reach`, so that the client can be a process in a pod or in a node's
+//! cgroup.
 
 use std::{
     collections::BTreeSet,
@@ -13,73 +14,78 @@ use serde::{Deserialize, Serialize};
 
 use crate::client::http_get;
 
-/// The number of connections and of small datagrams: two rounds through three backends.
-const ROUNDS: usize = 6;
-/// The size of the body that is sent and echoed.
+/// The number of TCP connections and of small datagrams per check: two rounds through three
+/// backends.
+const REQUEST_COUNT: usize = 6;
+/// The size of the HTTP body in the bulk echo check.
 const BULK_BYTES: usize = 1 << 20;
-/// One datagram fits the LAN but not a tunnel, and one is fragmented everywhere.
+/// Payload sizes of the large datagrams. The first fits the LAN's MTU but not a tunnel's, and the
+/// second is fragmented on every path.
 const LARGE_DATAGRAMS: [usize; 2] = [1460, 4000];
 /// A large datagram may be lost once in each direction while the senders learn the path MTU.
 const LARGE_ATTEMPTS: usize = 3;
 
-/// The result of checking one address.
+/// The result of a TCP and UDP reachability check of one address.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Reach {
-    /// The pods that answered.
+pub struct Reachability {
+    /// The names of the pods that responded.
     pub pods: BTreeSet<String>,
-    /// The client's addresses as the pods saw them.
-    pub sources: BTreeSet<IpAddr>,
-    /// The first error of each kind of check.
+    /// The client's source IP addresses as the pods saw them.
+    #[serde(rename = "sources")]
+    pub source_ips: BTreeSet<IpAddr>,
+    /// The first error from each failed check (TCP, UDP, bulk transfer, large datagrams).
     pub errors: Vec<String>,
 }
 
-impl Reach {
-    /// Opens connections and sends datagrams. With `large`, also transfers 1 MiB in each direction and
-    /// sends datagrams that need fragmentation.
+impl Reachability {
+    /// Sends HTTP requests and UDP datagrams to `address`. With `large`, also transfers 1 MiB in
+    /// each direction and sends datagrams that need fragmentation.
     pub fn check(address: SocketAddr, large: bool, timeout: Duration) -> Self {
         let mut reach = Self::default();
-        let tcp = (0..ROUNDS).try_for_each(|_| reach.request(address, timeout));
-        reach.record("TCP", tcp);
-        let udp = (0..ROUNDS).try_for_each(|_| {
-            reach.pods.insert(exchange(address, 1, 1, timeout)?);
+        let tcp = (0..REQUEST_COUNT).try_for_each(|_| reach.send_http_request(address, timeout));
+        reach.record_error("TCP", tcp);
+        let udp = (0..REQUEST_COUNT).try_for_each(|_| {
+            reach
+                .pods
+                .insert(exchange_datagram(address, 1, 1, timeout)?);
             Ok(())
         });
-        reach.record("UDP", udp);
+        reach.record_error("UDP", udp);
         if large && reach.errors.is_empty() {
-            reach.record("1 MiB over TCP", echo_bulk(address, timeout));
+            reach.record_error("1 MiB over TCP", check_bulk_echo(address, timeout));
             for size in LARGE_DATAGRAMS {
-                let echoed = exchange(address, size, LARGE_ATTEMPTS, timeout / 2);
-                reach.record(&format!("UDP of {size} bytes"), echoed.map(drop));
+                let echoed = exchange_datagram(address, size, LARGE_ATTEMPTS, timeout / 2);
+                reach.record_error(&format!("UDP of {size} bytes"), echoed.map(drop));
             }
         }
         reach
     }
 
-    fn record(&mut self, check: &str, result: io::Result<()>) {
+    fn record_error(&mut self, check: &str, result: io::Result<()>) {
         self.errors
             .extend(result.err().map(|error| format!("{check}: {error}")));
     }
 
-    fn request(&mut self, address: SocketAddr, timeout: Duration) -> io::Result<()> {
-        let answer =
+    fn send_http_request(&mut self, address: SocketAddr, timeout: Duration) -> io::Result<()> {
+        let response =
             http_get(&format!("http://{address}/ip"), timeout).map_err(io::Error::other)?;
-        let source: SocketAddr = answer.body.parse().map_err(io::Error::other)?;
-        self.pods.insert(answer.pod);
-        self.sources.insert(source.ip());
+        let source: SocketAddr = response.body.parse().map_err(io::Error::other)?;
+        self.pods.insert(response.pod);
+        self.source_ips.insert(source.ip());
         Ok(())
     }
 }
 
-fn payload(size: usize) -> Vec<u8> {
+fn make_payload(size: usize) -> Vec<u8> {
     (0..=250).cycle().take(size).collect()
 }
 
-fn echo_bulk(address: SocketAddr, timeout: Duration) -> io::Result<()> {
+fn check_bulk_echo(address: SocketAddr, timeout: Duration) -> io::Result<()> {
     let mut stream = TcpStream::connect_timeout(&address, timeout)?;
     stream.set_read_timeout(Some(timeout))?;
     stream.set_write_timeout(Some(timeout))?;
     let head = format!("POST /echo HTTP/1.0\r\ncontent-length: {BULK_BYTES}\r\n\r\n");
-    let body = payload(BULK_BYTES);
+    let body = make_payload(BULK_BYTES);
     stream.write_all(&[head.as_bytes(), &body].concat())?;
     let mut response = Vec::new();
     stream.read_to_end(&mut response)?;
@@ -90,7 +96,7 @@ fn echo_bulk(address: SocketAddr, timeout: Duration) -> io::Result<()> {
 }
 
 /// Sends a datagram from a new socket until it is answered, and returns the pod's name.
-fn exchange(
+fn exchange_datagram(
     address: SocketAddr,
     size: usize,
     attempts: usize,
@@ -104,7 +110,7 @@ fn exchange(
     socket.set_read_timeout(Some(timeout))?;
     // A connected socket accepts only replies from the address that it sent to.
     socket.connect(address)?;
-    let (sent, mut reply) = (payload(size), vec![0; 1 << 16]);
+    let (sent, mut reply) = (make_payload(size), vec![0; 1 << 16]);
     let mut attempt = || socket.send(&sent).and_then(|_| socket.recv(&mut reply));
     let mut received = attempt();
     for _ in 1..attempts {

@@ -1,19 +1,19 @@
-//! Whose lab is this, and what is left of the labs whose owner is gone.
+//! Assigns lab IDs, and removes the resources of labs whose owning process has died.
 //!
-//! A lab's id is in every name that it leaves in the system, so that all of it can be
-//! found without having been told:
+//! The name of every resource contains the lab ID, so cleanup can find all resources without a list
+//! of them:
 //!
-//! | what | where |
+//! | resource | location |
 //! |---|---|
-//! | record | `/run/naru-lab/ID.json` |
+//! | lock file | `/run/naru-lab/ID.json` |
 //! | files (state, logs, manifests) | `/run/naru-lab/ID/` |
 //! | namespaces, and the processes in them | `/run/netns/naru-ID-*` |
-//! | pins of agents | `/sys/fs/bpf/naru-lab-ID-*` |
+//! | BPF pins of agents | `/sys/fs/bpf/naru-lab-ID-*` |
 //! | cgroups of nodes | `naru-lab-ID-*` at the root of each hierarchy |
-//! | disks of a cluster's nodes | `/var/lib/naru-lab/ID/` |
+//! | filesystems of Kubernetes nodes | `/var/lib/naru-lab/ID/` |
 //!
-//! The owner holds a lock on the record for as long as it lives. A record that can be
-//! locked by somebody else is a dead owner's, whatever process has its number now.
+//! The owning process holds a `flock` on the lock file for its lifetime. If another process can
+//! take the lock, the owner is dead, even if its PID has been reused.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -30,18 +30,20 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, getpid};
 
 use crate::error::{Error, Result};
-use crate::host_command::{feed_now, tool};
+use crate::host_command::{run_with_stdin_unlocked, system_command};
 use crate::{cgroup, cleanup_lock, netns};
 
-const RUN: &str = "/run/naru-lab";
-/// Container images are too large for `/run`, which is in memory on most machines.
-const DISKS: &str = "/var/lib/naru-lab";
+const RUN_DIR: &str = "/run/naru-lab";
+/// Parent directory of the nodes' filesystems. Container images are too large for `/run`, which is
+/// usually a tmpfs.
+const DISKS_DIR: &str = "/var/lib/naru-lab";
 const BPFFS: &str = "/sys/fs/bpf";
 
-/// The labs of this process that are not yet removed.
-static LIVE: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+/// The IDs of this process's labs that have not been removed yet.
+static LIVE_LABS: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
-/// The id of a lab of this process. Dropping it removes everything that carries the id.
+/// The ID of a lab that this process owns. Dropping this value removes every resource whose name
+/// contains the ID.
 #[derive(Debug)]
 pub(crate) struct LabId {
     id: String,
@@ -49,58 +51,59 @@ pub(crate) struct LabId {
 }
 
 impl LabId {
-    /// Takes a fresh id, recorded before anything is made under it.
-    pub(crate) fn claim() -> Result<Self> {
-        let _gate = cleanup_lock::hold();
-        let _turn = turn()?;
-        let id = fresh_id();
-        let record = record(&id);
-        let failed = || Error::io(record.display());
-        let file = File::create(&record).map_err(failed())?;
+    /// Generates a new lab ID and creates its lock file, before any resource uses the ID.
+    pub(crate) fn allocate() -> Result<Self> {
+        let _guard = cleanup_lock::block_cleanup();
+        let _registry_lock = lock_registry()?;
+        let id = generate_id();
+        let lock_path = lock_file_path(&id);
+        let io_error = || Error::io(lock_path.display());
+        let file = File::create(&lock_path).map_err(io_error())?;
         let mut lock = Flock::lock(file, FlockArg::LockExclusiveNonblock)
-            .map_err(|(_, errno)| failed()(errno.into()))?;
+            .map_err(|(_, errno)| io_error()(errno.into()))?;
         let text = serde_json::json!({ "id": id, "pid": getpid().as_raw() });
         lock.write_all(format!("{text}\n").as_bytes())
-            .map_err(failed())?;
-        fs::create_dir(files(&id)).map_err(Error::io(files(&id).display()))?;
-        live().insert(id.clone());
+            .map_err(io_error())?;
+        fs::create_dir(lab_dir(&id)).map_err(Error::io(lab_dir(&id).display()))?;
+        lock_live_labs().insert(id.clone());
         Ok(Self { id, _lock: lock })
     }
 
-    pub(crate) fn text(&self) -> &str {
+    pub(crate) fn as_str(&self) -> &str {
         &self.id
     }
 
-    /// The directory for the lab's files.
+    /// Returns the directory for the lab's state, logs and manifests.
     pub(crate) fn dir(&self) -> PathBuf {
-        files(&self.id)
+        lab_dir(&self.id)
     }
 
-    /// The directory for the disks of its nodes, which is not there yet.
-    pub(crate) fn disks(&self) -> PathBuf {
-        disks(&self.id)
+    /// Returns the directory for the nodes' filesystems, without creating it.
+    pub(crate) fn disks_dir(&self) -> PathBuf {
+        disks_dir(&self.id)
     }
 
-    /// The name of a namespace of this lab.
-    pub(crate) fn namespace(&self, name: &str) -> String {
+    /// Returns the network namespace name for a machine or pod of this lab.
+    pub(crate) fn namespace_name(&self, name: &str) -> String {
         format!("{}{name}", namespace_prefix(&self.id))
     }
 
-    /// The name of a cgroup of this lab.
-    pub(crate) fn cgroup(&self, node: &str) -> String {
+    /// Returns the cgroup name for a node of this lab.
+    pub(crate) fn cgroup_name(&self, node: &str) -> String {
         format!("{}{node}", pin_prefix(&self.id))
     }
 
-    /// The pin directory of an agent of this lab.
-    pub(crate) fn pins(&self, node: &str) -> PathBuf {
+    /// Returns the bpffs pin directory for a node's agent.
+    pub(crate) fn pin_dir(&self, node: &str) -> PathBuf {
         Path::new(BPFFS).join(format!("{}{node}", pin_prefix(&self.id)))
     }
 
-    /// Removes everything, and says what could not be removed.
-    pub(crate) fn remove(&self) -> Result<()> {
-        let _gate = cleanup_lock::hold();
-        match live().remove(&self.id) {
-            true => clean(&self.id),
+    /// Removes all resources of the lab. Returns an error for the first resource that could not be
+    /// removed.
+    pub(crate) fn remove_resources(&self) -> Result<()> {
+        let _guard = cleanup_lock::block_cleanup();
+        match lock_live_labs().remove(&self.id) {
+            true => remove_lab_resources(&self.id),
             false => Ok(()),
         }
     }
@@ -108,197 +111,207 @@ impl LabId {
 
 impl Drop for LabId {
     fn drop(&mut self) {
-        if let Err(error) = self.remove() {
-            tell(&self.id, &error);
+        if let Err(error) = self.remove_resources() {
+            log_cleanup_error(&self.id, &error);
         }
     }
 }
 
-/// Removes what labs whose owner is dead have left; gives back their ids. Every lab does
-/// this when it starts. What cannot be removed is told on stderr and left for next time.
-pub fn sweep() -> Result<Vec<String>> {
-    let _gate = cleanup_lock::hold();
-    let _turn = turn()?;
-    let mut swept = Vec::new();
-    for id in known_ids()? {
-        // Held until the end of the round. Where there is no record at all, a tool went
-        // on making things after its lab was killed and swept.
-        let _lock = match File::open(record(&id)) {
+/// Removes the resources of labs whose owning process has died, and returns their IDs. Every lab
+/// calls this when it starts. Failures are logged to stderr and retried on the next call.
+pub fn remove_orphaned_labs() -> Result<Vec<String>> {
+    let _guard = cleanup_lock::block_cleanup();
+    let _registry_lock = lock_registry()?;
+    let mut removed_ids = Vec::new();
+    for id in find_lab_ids()? {
+        // Hold the lock until the end of this iteration. The lock file is missing if a child
+        // command kept creating resources after its lab was killed and cleaned up.
+        let _lock = match File::open(lock_file_path(&id)) {
             Ok(file) => match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
                 Ok(lock) => Some(lock),
                 Err(_) => continue,
             },
             Err(_) => None,
         };
-        match clean(&id) {
-            Ok(()) => swept.push(id),
-            Err(error) => tell(&id, &error),
+        match remove_lab_resources(&id) {
+            Ok(()) => removed_ids.push(id),
+            Err(error) => log_cleanup_error(&id, &error),
         }
     }
-    Ok(swept)
+    Ok(removed_ids)
 }
 
-/// Held to make a record or to sweep: so that no record is seen before it is locked, and
-/// whoever returns from a sweep knows the dead to be gone.
-fn turn() -> Result<Flock<File>> {
-    fs::create_dir_all(RUN).map_err(Error::io(RUN))?;
-    let dir = File::open(RUN).map_err(Error::io(RUN))?;
-    Flock::lock(dir, FlockArg::LockExclusive).map_err(|(_, errno)| Error::io(RUN)(errno))
+/// Takes the host-wide lock for creating a lock file or removing orphaned labs. This ensures that
+/// no process sees a lock file before it is locked, and that no concurrent cleanup is still running
+/// when `remove_orphaned_labs` returns.
+fn lock_registry() -> Result<Flock<File>> {
+    fs::create_dir_all(RUN_DIR).map_err(Error::io(RUN_DIR))?;
+    let dir = File::open(RUN_DIR).map_err(Error::io(RUN_DIR))?;
+    Flock::lock(dir, FlockArg::LockExclusive).map_err(|(_, errno)| Error::io(RUN_DIR)(errno))
 }
 
-/// The ids of which there is any trace.
-fn known_ids() -> Result<BTreeSet<String>> {
-    let places = [
-        (RUN, ""),
-        (DISKS, ""),
-        (netns::DIR, "naru-"),
+/// Returns the IDs of all labs that have files, namespaces or pins on this host.
+fn find_lab_ids() -> Result<BTreeSet<String>> {
+    let locations = [
+        (RUN_DIR, ""),
+        (DISKS_DIR, ""),
+        (netns::NETNS_DIR, "naru-"),
         (BPFFS, "naru-lab-"),
     ];
     let mut ids = BTreeSet::new();
-    for (dir, prefix) in places {
-        for path in entries(Path::new(dir), prefix)? {
+    for (dir, prefix) in locations {
+        for path in list_dir_with_prefix(Path::new(dir), prefix)? {
             let name = path
                 .file_name()
                 .and_then(|name| name.to_str()?.strip_prefix(prefix));
             let id = name.and_then(|name| name.split(['-', '.']).next());
-            ids.extend(id.filter(|id| is_id(id)).map(str::to_owned));
+            ids.extend(id.filter(|id| is_lab_id(id)).map(str::to_owned));
         }
     }
     Ok(ids)
 }
 
-/// What is in the system under a lab's id: nothing, after it was removed.
-pub fn left_of(id: &str) -> Result<Vec<PathBuf>> {
-    let mut left = entries(Path::new(netns::DIR), &namespace_prefix(id))?;
-    left.extend(entries(Path::new(BPFFS), &pin_prefix(id))?);
-    left.extend(cgroups(id)?);
-    left.extend(
-        [files(id), disks(id), record(id)]
+/// Returns the paths of all existing resources of a lab. The list is empty after a complete
+/// teardown.
+pub fn leftover_resources(id: &str) -> Result<Vec<PathBuf>> {
+    let mut paths = list_dir_with_prefix(Path::new(netns::NETNS_DIR), &namespace_prefix(id))?;
+    paths.extend(list_dir_with_prefix(Path::new(BPFFS), &pin_prefix(id))?);
+    paths.extend(find_lab_cgroups(id)?);
+    paths.extend(
+        [lab_dir(id), disks_dir(id), lock_file_path(id)]
             .into_iter()
             .filter(|path| path.exists()),
     );
-    Ok(left)
+    Ok(paths)
 }
 
-fn cgroups(id: &str) -> Result<Vec<PathBuf>> {
-    let roots = cgroup::roots()?;
-    let found = roots.iter().map(|it| entries(it, &pin_prefix(id)));
+fn find_lab_cgroups(id: &str) -> Result<Vec<PathBuf>> {
+    let roots = cgroup::cgroup_mount_points()?;
+    let found = roots
+        .iter()
+        .map(|root| list_dir_with_prefix(root, &pin_prefix(id)));
     Ok(found.collect::<Result<Vec<_>>>()?.concat())
 }
 
-/// Removes all labs of this process; for when it is about to end.
-pub(crate) fn clean_all() {
-    for id in std::mem::take(&mut *live()) {
-        if let Err(error) = clean(&id) {
-            tell(&id, &error);
+/// Removes all labs of this process, just before it exits on a signal.
+pub(crate) fn remove_all_own_labs() {
+    for id in std::mem::take(&mut *lock_live_labs()) {
+        if let Err(error) = remove_lab_resources(&id) {
+            log_cleanup_error(&id, &error);
         }
     }
 }
 
-/// Removes everything that carries the id; the record last, so that a clean-up which is
-/// itself cut short is taken up again.
-fn clean(id: &str) -> Result<()> {
-    let namespaces = entries(Path::new(netns::DIR), &namespace_prefix(id))?;
-    end_processes_in(&namespaces)?;
+/// Removes every resource of the lab `id`. The lock file goes last, so that an interrupted cleanup
+/// is resumed later.
+fn remove_lab_resources(id: &str) -> Result<()> {
+    let namespaces = list_dir_with_prefix(Path::new(netns::NETNS_DIR), &namespace_prefix(id))?;
+    kill_processes_in_namespaces(&namespaces)?;
     let names = namespaces
         .iter()
         .filter_map(|path| path.file_name()?.to_str());
     let batch: String = names.map(|name| format!("netns del {name}\n")).collect();
     if !batch.is_empty() {
-        feed_now(tool("ip").args(["-batch", "-"]), &batch)?;
+        run_with_stdin_unlocked(system_command("ip").args(["-batch", "-"]), &batch)?;
     }
-    for pins in entries(Path::new(BPFFS), &pin_prefix(id))? {
-        gone(fs::remove_dir_all(&pins), &pins)?;
+    for pins in list_dir_with_prefix(Path::new(BPFFS), &pin_prefix(id))? {
+        ignore_not_found(fs::remove_dir_all(&pins), &pins)?;
     }
-    for cgroup in cgroups(id)? {
-        cgroup::remove(&cgroup)?;
+    for cgroup in find_lab_cgroups(id)? {
+        cgroup::remove_recursively(&cgroup)?;
     }
-    gone(fs::remove_dir_all(disks(id)), &disks(id))?;
-    gone(fs::remove_dir_all(files(id)), &files(id))?;
-    gone(fs::remove_file(record(id)), &record(id))
+    ignore_not_found(fs::remove_dir_all(disks_dir(id)), &disks_dir(id))?;
+    ignore_not_found(fs::remove_dir_all(lab_dir(id)), &lab_dir(id))?;
+    ignore_not_found(fs::remove_file(lock_file_path(id)), &lock_file_path(id))
 }
 
-/// Kills every process whose network namespace is one of these, or is about to be.
-pub(crate) fn end_processes_in(namespaces: &[PathBuf]) -> Result<()> {
-    let entering: Vec<String> = namespaces
+/// Kills every process that is in one of these network namespaces, or is an `nsenter` about to
+/// enter one.
+pub(crate) fn kill_processes_in_namespaces(namespaces: &[PathBuf]) -> Result<()> {
+    let nsenter_args: Vec<String> = namespaces
         .iter()
         .map(|path| format!("--net={}", path.display()))
         .collect();
-    let inside: BTreeSet<(u64, u64)> = namespaces
+    let namespace_inodes: BTreeSet<(u64, u64)> = namespaces
         .iter()
         .filter_map(|path| fs::metadata(path).ok())
         .map(|file| (file.dev(), file.ino()))
         .collect();
-    let ours = |pid: &Pid| {
-        // In this order: what is no longer on its way in is inside.
+    let is_lab_process = |pid: &Pid| {
+        // Read the command line before the namespace: an `nsenter` that has called exec in between
+        // is then found by its namespace.
         let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         let mut words = line.split('\0');
         let nsenter = words
             .next()
             .is_some_and(|program| program.ends_with("nsenter"));
         let file = fs::metadata(format!("/proc/{pid}/ns/net"));
-        (nsenter && words.any(|word| entering.iter().any(|argument| argument == word)))
-            || file.is_ok_and(|file| inside.contains(&(file.dev(), file.ino())))
+        (nsenter && words.any(|word| nsenter_args.iter().any(|argument| argument == word)))
+            || file.is_ok_and(|file| namespace_inodes.contains(&(file.dev(), file.ino())))
     };
     for _ in 0..100 {
-        let processes: Vec<Pid> = entries(Path::new("/proc"), "")?
+        let processes: Vec<Pid> = list_dir_with_prefix(Path::new("/proc"), "")?
             .iter()
             .filter_map(|path| path.file_name()?.to_str()?.parse().ok().map(Pid::from_raw))
             .filter(|pid| *pid != getpid())
-            .filter(ours)
+            .filter(is_lab_process)
             .collect();
         if processes.is_empty() {
             return Ok(());
         }
         for pid in processes {
-            // It may have ended by itself meanwhile.
+            // The process may have exited in the meantime.
             let _ = kill(pid, Signal::SIGKILL);
         }
         sleep(Duration::from_millis(10));
     }
-    Err(Error::new("the processes of a lab", "do not end"))
+    Err(Error::new(
+        "the processes of a lab",
+        "did not exit after SIGKILL",
+    ))
 }
 
-fn tell(id: &str, error: &Error) {
-    eprintln!("lab {id} is not wholly removed, the next one tries again: {error}");
+fn log_cleanup_error(id: &str, error: &Error) {
+    eprintln!("lab {id} was not fully removed; the next lab will retry: {error}");
 }
 
-fn live() -> std::sync::MutexGuard<'static, BTreeSet<String>> {
-    LIVE.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock_live_labs() -> std::sync::MutexGuard<'static, BTreeSet<String>> {
+    LIVE_LABS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Unique on this machine, also against process ids that come round again; short, and
-/// without the `-` that ends it in names.
-fn fresh_id() -> String {
+/// Generates a short lab ID that is unique on this host, even when PIDs are reused. The ID contains
+/// no `-`, which separates it from the rest of a resource name.
+fn generate_id() -> String {
     static COUNT: AtomicU32 = AtomicU32::new(0);
-    let since = SystemTime::now()
+    let since_epoch = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
     let count = COUNT.fetch_add(1, Ordering::Relaxed);
     format!(
         "{:x}x{:05x}{count}",
         getpid().as_raw(),
-        since.as_millis() & 0xf_ffff
+        since_epoch.as_millis() & 0xf_ffff
     )
 }
 
-/// Whether this could come from [`fresh_id`]: what others have named is left alone.
-fn is_id(text: &str) -> bool {
+/// Returns whether `text` has the format of [`generate_id`], so that cleanup skips resources of
+/// other programs.
+fn is_lab_id(text: &str) -> bool {
     let hex = |part: &str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_hexdigit());
     text.split_once('x')
         .is_some_and(|(pid, rest)| hex(pid) && hex(rest) && rest.len() > 5)
 }
 
-fn record(id: &str) -> PathBuf {
-    Path::new(RUN).join(format!("{id}.json"))
+fn lock_file_path(id: &str) -> PathBuf {
+    Path::new(RUN_DIR).join(format!("{id}.json"))
 }
 
-fn files(id: &str) -> PathBuf {
-    Path::new(RUN).join(id)
+fn lab_dir(id: &str) -> PathBuf {
+    Path::new(RUN_DIR).join(id)
 }
 
-fn disks(id: &str) -> PathBuf {
-    Path::new(DISKS).join(id)
+fn disks_dir(id: &str) -> PathBuf {
+    Path::new(DISKS_DIR).join(id)
 }
 
 fn namespace_prefix(id: &str) -> String {
@@ -309,8 +322,9 @@ fn pin_prefix(id: &str) -> String {
     format!("naru-lab-{id}-")
 }
 
-/// What is in a directory under names that begin so; nothing where it is not there.
-fn entries(dir: &Path, prefix: &str) -> Result<Vec<PathBuf>> {
+/// Returns the entries of `dir` whose names start with `prefix`. Returns an empty list if `dir`
+/// does not exist.
+fn list_dir_with_prefix(dir: &Path, prefix: &str) -> Result<Vec<PathBuf>> {
     let list = match fs::read_dir(dir) {
         Ok(list) => list,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
@@ -323,8 +337,8 @@ fn entries(dir: &Path, prefix: &str) -> Result<Vec<PathBuf>> {
         .collect())
 }
 
-/// Removing what is already gone is no failure.
-fn gone(removed: std::io::Result<()>, path: &Path) -> Result<()> {
+/// Converts the result of a removal, treating `NotFound` as success.
+fn ignore_not_found(removed: std::io::Result<()>, path: &Path) -> Result<()> {
     match removed {
         Err(error) if error.kind() != ErrorKind::NotFound => {
             Err(Error::io(format!("removing {}", path.display()))(error))
@@ -338,13 +352,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_are_told_from_what_others_name() {
-        assert!(is_id(&fresh_id()));
-        assert_ne!(fresh_id(), fresh_id());
+    fn generated_lab_ids_are_unique_and_distinguishable_from_unrelated_names() {
+        assert!(is_lab_id(&generate_id()));
+        assert_ne!(generate_id(), generate_id());
         assert!(
             !["lab", "max", "a-b", "x", "12xab", ""]
                 .iter()
-                .any(|name| is_id(name))
+                .any(|name| is_lab_id(name))
         );
     }
 }

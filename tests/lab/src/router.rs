@@ -1,5 +1,5 @@
-//! A router between the nodes of a [routed](crate::PodRoutes::Router) lab, which learns by BGP (BIRD 2)
-//! which addresses they serve.
+//! Runs BIRD 2 as the router of a [routed](crate::PodRoutes::Router) lab. The router learns VIP
+//! routes from the nodes by BGP.
 
 use std::fmt::Write;
 use std::fs;
@@ -8,11 +8,11 @@ use std::path::Path;
 
 use crate::cluster::Cluster;
 use crate::error::{Error, Result};
-use crate::lab::lan::router_of;
+use crate::lab::lan::router_address_for;
 use crate::process::Process;
 
-/// What all nodes are told: the pool that services take addresses from, and whom to tell.
-const ADVERTISED: &str = "\
+/// The manifests that all nodes share: the address pool, its BGP advertisement and the BFD profile.
+const BGP_MANIFESTS: &str = "\
 apiVersion: metallb.io/v1beta1
 kind: IPAddressPool
 metadata: {name: routed, namespace: metallb-system}
@@ -28,8 +28,9 @@ metadata: {name: quick, namespace: metallb-system}
 spec: {receiveInterval: 100, transmitInterval: 100}
 ";
 
-/// It spreads connections over all nodes that serve an address, by their ports.
-const BIRD: &str = "\
+/// The base BIRD configuration. `merge paths` installs ECMP routes over all nodes that advertise a
+/// VIP.
+const BIRD_BASE_CONFIG: &str = "\
 router id 192.168.1.1;
 protocol device {}
 protocol kernel { ipv4 { export all; }; merge paths on; }
@@ -37,18 +38,23 @@ protocol kernel { ipv6 { export all; }; merge paths on; }
 protocol bfd { interface \"*\" { min rx interval 100 ms; min tx interval 100 ms; }; }
 ";
 
-/// The router, as long as this lives.
+/// A BIRD process that acts as the lab's BGP router. Dropping this value stops BIRD.
 #[derive(Debug)]
-pub struct Router {
+pub struct BirdRouter {
     _bird: Process,
 }
 
-impl Router {
-    /// Starts it, and has all nodes speak to it.
+impl BirdRouter {
+    /// Starts BIRD and writes the manifests that make every node peer with it.
     pub fn start(cluster: &Cluster) -> Result<Self> {
-        let (lab, mut peers, mut bird) = (cluster.lab(), ADVERTISED.to_owned(), BIRD.to_owned());
+        let (lab, mut peers, mut bird) = (
+            cluster.lab(),
+            BGP_MANIFESTS.to_owned(),
+            BIRD_BASE_CONFIG.to_owned(),
+        );
         for node in &lab.topology().nodes {
-            let (name, address, router) = (&node.name, node.address, router_of(node.address));
+            let (name, address, router) =
+                (&node.name, node.address, router_address_for(node.address));
             let _ = write!(
                 peers,
                 "---
@@ -71,7 +77,7 @@ spec:
                  ipv6 {{ import all; export none; }}; }}"
             );
         }
-        cluster.manifests().write("routed.yaml", &peers)?;
+        cluster.manifests().write_file("routed.yaml", &peers)?;
         let dir = lab.dir();
         let (config, socket) = (dir.join("bird.conf"), dir.join("bird.ctl"));
         fs::write(&config, bird).map_err(Error::io(config.display()))?;
@@ -83,18 +89,18 @@ spec:
             &socket,
         ];
         let bird = lab
-            .node("lan")
-            .start("bird", &args, &dir.join("bird.log"))?;
+            .netns("lan")
+            .spawn_process("bird", &args, &dir.join("bird.log"))?;
         Ok(Self { _bird: bird })
     }
 
-    /// By how many nodes it leads to an address.
-    pub fn ways(&self, cluster: &Cluster, address: IpAddr) -> Result<usize> {
+    /// Returns the number of ECMP next hops in the router's route to `address`.
+    pub fn count_next_hops(&self, cluster: &Cluster, address: IpAddr) -> Result<usize> {
         let family = if address.is_ipv4() { 4 } else { 6 };
         let routes = cluster
             .lab()
-            .node("lan")
-            .sh(&format!("ip -{family} route show {address}"))?;
+            .netns("lan")
+            .run_shell(&format!("ip -{family} route show {address}"))?;
         Ok(routes.matches("via ").count())
     }
 }

@@ -1,7 +1,7 @@
-//! A topology as virtual machines: the files that vagrant/ reads, as text.
+//! Generates the files in `vagrant/` that describe a topology as virtual machines.
 //!
-//! They are part of the sources, so that Vagrant needs nothing of ours to be built first;
-//! `cargo xtask docs` writes them.
+//! The files are checked in, so that Vagrant works without building Naru first. `cargo xtask docs`
+//! regenerates them.
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -13,110 +13,119 @@ use serde::{Serialize, Serializer};
 use crate::manifests::{Endpoint, ServiceSpec, nodes_yaml};
 use crate::topology::{Role, Topology};
 
-/// What Vagrant makes machines of.
+/// The contents of `vagrant/topology.json`, from which Vagrant creates virtual machines.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Testbed {
-    /// What people call the topology.
+    /// The name of the topology, such as `nuc`.
     pub name: String,
-    /// The network that all machines share.
-    #[serde(serialize_with = "as_text")]
-    pub lan: Ipv4Net,
-    /// The network of pods, where a cluster is installed.
-    #[serde(serialize_with = "as_text")]
-    pub pods: Ipv4Net,
-    /// The address of the service that every node serves.
+    /// The subnet that all machines share.
+    #[serde(serialize_with = "serialize_subnet")]
+    #[serde(rename = "lan")]
+    pub lan_subnet: Ipv4Net,
+    /// The pod CIDR, used if Kubernetes is installed.
+    #[serde(serialize_with = "serialize_subnet")]
+    #[serde(rename = "pods")]
+    pub pod_cidr: Ipv4Net,
+    /// The VIP of the Service that every node serves.
     pub vip: Ipv4Addr,
-    /// The nodes, and then the clients.
+    /// All virtual machines: the nodes first, then the clients.
     pub machines: Vec<Machine>,
 }
 
-/// A virtual machine.
+/// A virtual machine of the Vagrant testbed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Machine {
-    /// Its host name.
+    /// The machine's host name.
     pub name: String,
-    /// Its part.
-    pub role: Part,
-    /// Its address on the LAN.
+    /// The machine's role: control plane, worker or client.
+    pub role: MachineRole,
+    /// The machine's IP address on the LAN.
     pub address: Ipv4Addr,
 }
 
-/// What a machine is there for.
+/// The role of a virtual machine in the testbed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Part {
-    /// A node that runs the cluster's API, where there is a cluster.
+pub enum MachineRole {
+    /// The node that runs the Kubernetes control plane, if Kubernetes is installed.
     ControlPlane,
-    /// Another node.
+    /// A node that does not run the control plane.
     Worker,
-    /// Only asks.
+    /// A machine outside the cluster that only sends requests.
     Client,
 }
 
-/// The port of a node's own server.
-const PORT: u16 = 3000;
+/// The port of the HTTP server that each node runs as a backend.
+const BACKEND_PORT: u16 = 3000;
 
 // === impl Testbed ===
 
 impl Testbed {
-    /// The machines of a topology. A client that has the first address of the LAN gets
-    /// another one, the last that is free: the first one is the host's own, with
-    /// VirtualBox as with libvirt.
+    /// Converts a topology to a testbed. VirtualBox and libvirt give the LAN's first address to the
+    /// host, so a client with that address gets the last free address instead.
     pub fn new(topology: &Topology) -> Self {
         let nodes = topology.nodes.iter().map(|node| Machine {
             name: node.name.clone(),
             role: match node.role {
-                Role::ControlPlane => Part::ControlPlane,
-                Role::Worker => Part::Worker,
+                Role::ControlPlane => MachineRole::ControlPlane,
+                Role::Worker => MachineRole::Worker,
             },
             address: node.address,
         });
         let mut machines: Vec<Machine> = nodes.collect();
         for client in &topology.clients {
-            let taken = |address: &Ipv4Addr| {
+            let is_taken = |address: &Ipv4Addr| {
                 machines.iter().any(|machine| machine.address == *address)
-                    || topology.clients.iter().any(|it| it.address == *address)
+                    || topology
+                        .clients
+                        .iter()
+                        .any(|other| other.address == *address)
             };
-            let hosts = u32::from(topology.lan.network()) + 1;
-            let address = if u32::from(client.address) == hosts {
-                let last = u32::from(topology.lan.broadcast()) - 1;
-                let mut free = (hosts + 1..=last).rev().map(Ipv4Addr::from);
-                free.find(|address| !taken(address))
+            let host_address = u32::from(topology.lan_subnet.network()) + 1;
+            let address = if u32::from(client.address) == host_address {
+                let last = u32::from(topology.lan_subnet.broadcast()) - 1;
+                let mut free = (host_address + 1..=last).rev().map(Ipv4Addr::from);
+                free.find(|address| !is_taken(address))
                     .unwrap_or(client.address)
             } else {
                 client.address
             };
             machines.push(Machine {
                 name: client.name.clone(),
-                role: Part::Client,
+                role: MachineRole::Client,
                 address,
             });
         }
         Self {
             name: topology.name.clone(),
-            lan: topology.lan,
-            pods: topology.cluster,
-            vip: service().address,
+            lan_subnet: topology.lan_subnet,
+            pod_cidr: topology.cluster_cidr,
+            vip: testbed_service().address,
             machines,
         }
     }
 
-    /// The nodes.
+    /// Returns the cluster nodes, without the clients.
     pub fn nodes(&self) -> impl Iterator<Item = &Machine> {
-        self.machines.iter().filter(|it| it.role != Part::Client)
+        self.machines
+            .iter()
+            .filter(|machine| machine.role != MachineRole::Client)
     }
 
-    /// The machines that only ask.
+    /// Returns the client machines.
     pub fn clients(&self) -> impl Iterator<Item = &Machine> {
-        self.machines.iter().filter(|it| it.role == Part::Client)
+        self.machines
+            .iter()
+            .filter(|machine| machine.role == MachineRole::Client)
     }
 }
 
-/// The files, by their path below vagrant/: the testbed, and the manifests with which its
-/// nodes serve HTTP themselves where no cluster is installed.
-pub fn files(topology: &Topology) -> Vec<(&'static str, String)> {
+/// Renders the Vagrant files as pairs of path (relative to `vagrant/`) and content:
+/// `topology.json`, and the manifests that make the nodes themselves the HTTP backends when
+/// Kubernetes is not installed.
+pub fn render_files(topology: &Topology) -> Vec<(&'static str, String)> {
     let testbed = Testbed::new(topology);
-    let service = service();
+    let service = testbed_service();
     let endpoints: Vec<Endpoint> = testbed
         .nodes()
         .map(|node| Endpoint {
@@ -128,30 +137,31 @@ pub fn files(topology: &Topology) -> Vec<(&'static str, String)> {
             terminating: false,
         })
         .collect();
-    let note = "# Made by `cargo xtask docs` out of tests/lab/src/topology.rs: change it there.\n";
+    let header =
+        "# Made by `cargo xtask docs` out of tests/lab/src/topology.rs: change it there.\n";
     vec![
-        ("topology.json", format!("{}\n", json(&testbed))),
+        ("topology.json", format!("{}\n", to_pretty_json(&testbed))),
         (
             "manifests/nodes.yaml",
-            format!("{note}{}", nodes_yaml(topology, &[])),
+            format!("{header}{}", nodes_yaml(topology, &[])),
         ),
         (
             "manifests/nest-server.yaml",
-            format!("{note}{}", service.yaml()),
+            format!("{header}{}", service.to_yaml()),
         ),
         (
             "manifests/nest-server-endpoints.yaml",
-            format!("{note}{}", service.endpoints_yaml(&endpoints)),
+            format!("{header}{}", service.endpoints_yaml(&endpoints)),
         ),
     ]
 }
 
-/// Writes the files below a directory.
+/// Writes the Vagrant files for `topology` under `dir`.
 ///
 /// # Errors
-/// Where a file cannot be written.
-pub fn write(topology: &Topology, dir: &Path) -> io::Result<()> {
-    for (file, text) in files(topology) {
+/// Returns an error if a directory or file cannot be written.
+pub fn write_files(topology: &Topology, dir: &Path) -> io::Result<()> {
+    for (file, text) in render_files(topology) {
         let path = dir.join(file);
         if let Some(parent) = path.parent() {
             fs::create_dir_all(parent)?;
@@ -161,27 +171,27 @@ pub fn write(topology: &Topology, dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Checked by the agents themselves: where there is no cluster, nobody else notices that a
-/// node is gone.
-fn service() -> ServiceSpec {
+/// Returns the testbed's Service. It has an active health check, because without Kubernetes nothing
+/// else detects a failed node.
+fn testbed_service() -> ServiceSpec {
     ServiceSpec::new(
         "nest-server",
         ServiceSpec::nest_server().address,
         ServiceSpec::nest_server().port,
-        PORT,
+        BACKEND_PORT,
     )
-    .annotated(
+    .with_annotation(
         "naru.dev/health-check",
         "http:/ interval=2s timeout=1s rise=1 fall=2",
     )
 }
 
-fn as_text<S: Serializer>(network: &Ipv4Net, serializer: S) -> Result<S::Ok, S::Error> {
+fn serialize_subnet<S: Serializer>(network: &Ipv4Net, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_str(network)
 }
 
-fn json(testbed: &Testbed) -> String {
-    // It is made of strings and lists alone, so that nothing can be in the way.
+fn to_pretty_json(testbed: &Testbed) -> String {
+    // Serialization cannot fail, because the testbed contains only strings, lists and structs.
     serde_json::to_string_pretty(testbed).unwrap_or_default()
 }
 
@@ -190,15 +200,15 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    /// Where Vagrant reads them.
-    fn vagrant() -> &'static Path {
+    /// Returns the repository's `vagrant/` directory.
+    fn vagrant_dir() -> &'static Path {
         Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../vagrant"))
     }
 
     #[test]
-    fn vagrant_reads_what_the_topology_says() {
-        for (file, text) in files(&Topology::nuc()) {
-            let found = fs::read_to_string(vagrant().join(file)).unwrap_or_default();
+    fn checked_in_vagrant_files_match_the_generated_ones() {
+        for (file, text) in render_files(&Topology::three_nodes_five_pods()) {
+            let found = fs::read_to_string(vagrant_dir().join(file)).unwrap_or_default();
             assert_eq!(
                 found, text,
                 "vagrant/{file}: run `cargo xtask docs` and commit it"
@@ -207,11 +217,15 @@ mod tests {
     }
 
     #[test]
-    fn no_machine_has_the_address_of_the_host() {
-        let testbed = Testbed::new(&Topology::nuc());
+    fn vm_addresses_are_unique_and_avoid_the_address_of_the_hypervisor_host() {
+        let testbed = Testbed::new(&Topology::three_nodes_five_pods());
         let client = testbed.clients().next().unwrap();
         assert_eq!(client.address, Ipv4Addr::new(192, 168, 56, 254));
-        let mut addresses: Vec<_> = testbed.machines.iter().map(|it| it.address).collect();
+        let mut addresses: Vec<_> = testbed
+            .machines
+            .iter()
+            .map(|machine| machine.address)
+            .collect();
         addresses.push(testbed.vip);
         addresses.sort_unstable();
         addresses.dedup();
@@ -219,15 +233,15 @@ mod tests {
         assert!(
             addresses
                 .iter()
-                .all(|address| testbed.lan.contains(address))
+                .all(|address| testbed.lan_subnet.contains(address))
         );
     }
 
     #[test]
-    fn every_node_serves() {
-        let files = files(&Topology::nuc());
+    fn generated_endpoint_slice_lists_every_node_as_a_backend() {
+        let files = render_files(&Topology::three_nodes_five_pods());
         let (_, endpoints) = files.last().unwrap();
-        for node in Topology::nuc().nodes {
+        for node in Topology::three_nodes_five_pods().nodes {
             assert!(endpoints.contains(&format!("- {}\n", node.address)));
             assert!(endpoints.contains(&format!("nodeName: {}\n", node.name)));
         }

@@ -1,5 +1,5 @@
-//! What a lab consists of, as plain data: the same description makes namespaces here
-//! and can make virtual machines elsewhere.
+//! Describes the machines and pods of a lab as plain data. The same description is used to create
+//! network namespaces and Vagrant virtual machines.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -11,125 +11,129 @@ use crate::ip_families::IpFamilies;
 
 /// The name of the LAN interface on nodes and clients.
 pub const UPLINK: &str = "eth0";
-/// The name of a node's VXLAN device, where it has one: as Flannel names it.
+/// The name of a node's VXLAN device, if it has one. Flannel uses the same name.
 pub const TUNNEL: &str = "flannel.1";
 
-/// Nodes and clients on one LAN, and the pods on the nodes.
+/// A description of a lab: the nodes and clients on one LAN, and the pods on the nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Topology {
-    /// What people call it, as in `nuc`.
+    /// The name of the topology, such as `nuc`.
     pub name: String,
-    /// The network that nodes and clients share.
-    pub lan: Ipv4Net,
-    /// The network that holds the pod networks of all nodes.
-    pub cluster: Ipv4Net,
-    /// The machines that run pods.
+    /// The subnet that nodes and clients share.
+    pub lan_subnet: Ipv4Net,
+    /// The cluster's pod CIDR, which contains the pod subnets of all nodes.
+    pub cluster_cidr: Ipv4Net,
+    /// The cluster nodes, which run the pods.
     pub nodes: Vec<Node>,
-    /// The machines that only ask; they have no route but the LAN's. At least one.
+    /// The client machines, which only send requests and have no route to the pods. There must be
+    /// at least one.
     pub clients: Vec<ClientSpec>,
-    /// The servers, in the order in which they were added.
+    /// The pods, in the order in which they were added.
     pub pods: Vec<PodSpec>,
-    /// How packets get from a node to the pods of others.
+    /// The way in which a node routes packets to pods on other nodes.
     pub pod_routes: PodRoutes,
-    /// What nodes, pods and Services have beside IPv4, or in its place.
+    /// The IP families that nodes, pods and Services use.
     pub ip_families: IpFamilies,
 }
 
-/// How packets get from a node to the pods of others.
+/// Selects how a node routes packets to pods on other nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PodRoutes {
-    /// By the LAN, with the other node as the router.
+    /// Direct routes over the LAN, with the pod's node as the next hop.
     Lan,
-    /// Through a VXLAN device ([`TUNNEL`]), as Flannel makes it.
+    /// Routes through a VXLAN device ([`TUNNEL`]), configured as Flannel does.
     Vxlan,
-    /// By a router: each machine is in a network of its own, and `lan` is no switch.
+    /// Routes through a router. Each machine has its own subnet, and the `lan` namespace is a
+    /// router instead of a switch.
     Router,
 }
 
-/// A machine of the cluster.
+/// A description of a cluster node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Node {
-    /// Its host name.
+    /// The node's host name.
     pub name: String,
-    /// Its part in the cluster.
+    /// The node's role: control plane or worker.
     pub role: Role,
-    /// Its address on the LAN.
+    /// The node's IP address on the LAN.
     pub address: Ipv4Addr,
-    /// The network of its pods; the first host address is the node's own.
-    pub pod_net: Ipv4Net,
-    /// Whether the node has the packet filter rules of a CNI and of kube-proxy:
-    /// masquerading of what pods send out, and `ct state invalid drop` on what is
-    /// forwarded. They make conntrack see, and judge, every packet.
+    /// The node's pod subnet. Its first host address belongs to the node and is the pods' gateway.
+    pub pod_cidr: Ipv4Net,
+    /// If true, the node gets the netfilter rules of a typical CNI plugin and kube-proxy:
+    /// masquerading of pod egress traffic, and `ct state invalid drop` for forwarded packets. With
+    /// these rules, conntrack tracks and validates every packet.
     pub cni_masquerade: bool,
 }
 
-/// A node's part in the cluster.
+/// The role of a node in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// Runs the cluster's API.
+    /// The node runs the Kubernetes control plane.
     ControlPlane,
-    /// Runs pods only.
+    /// The node runs only pods.
     Worker,
 }
 
-/// A machine on the LAN that is no part of the cluster.
+/// A description of a client machine, which is on the LAN but not part of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientSpec {
-    /// Its host name.
+    /// The client's host name.
     pub name: String,
-    /// Its address on the LAN.
+    /// The client's IP address on the LAN.
     pub address: Ipv4Addr,
 }
 
-/// A server on a node.
+/// A description of a pod: its name, node, address and server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PodSpec {
-    /// Its name, `APP-SUFFIX` as Kubernetes would give it.
+    /// The pod's name, in the Kubernetes style `APP-SUFFIX`.
     pub name: String,
-    /// The app that it is one of.
+    /// The name of the application that the pod is a replica of.
     pub app: String,
-    /// The name of the node that it runs on.
+    /// The name of the node that runs the pod.
     pub node: String,
-    /// Its address in the node's pod network.
+    /// The pod's IP address, in its node's pod subnet.
     pub address: Ipv4Addr,
-    /// The port that it serves on.
+    /// The port that the pod's server listens on.
     pub port: u16,
-    /// What it serves.
+    /// The kind of server that the pod runs.
     pub kind: PodKind,
 }
 
-/// What a pod serves.
+/// The kind of server that a pod runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PodKind {
-    /// HTTP over TCP that answers with the pod's name, and the same over UDP.
+    /// The lab's own server, which replies with the pod's name over HTTP and UDP.
     Echo,
-    /// The same at every address that is routed to the pod. Over UDP it answers from the
-    /// address that was asked, and with that as its name.
-    EchoAny,
-    /// The same on its addresses of both families.
-    EchoDual,
-    /// HTTP by nginx, with the pod's name as the answer.
-    Http,
-    /// DNS (dnsmasq): TXT of `who.test` is the pod's name, A its address.
+    /// Like `Echo`, but listens on every address that is routed to the pod. A UDP reply comes from
+    /// the request's destination address, and contains that address instead of the pod's name.
+    EchoAnyAddress,
+    /// Like `Echo`, but listens on both the IPv4 and the IPv6 address of the pod.
+    EchoDualStack,
+    /// nginx, which replies to HTTP requests with the pod's name.
+    Nginx,
+    /// dnsmasq. For `who.test`, the TXT record is the pod's name and the A record is the pod's
+    /// address.
     Dns,
 }
 
 impl Topology {
-    /// The class room: three nodes, a client, and five pods of `nest-server` spread over
-    /// the nodes.
-    pub fn nuc() -> Self {
-        let mut topology = Self::nuc_without_pods();
+    /// Returns the tutorial topology `nuc`: three nodes, one client, and five `nest-server` pods
+    /// spread over the nodes.
+    pub fn three_nodes_five_pods() -> Self {
+        let mut topology = Self::three_nodes_no_pods();
         topology.add_pods("nest-server", PodKind::Echo, 3000, 5);
         topology
     }
 
-    /// The class room before anybody has deployed anything.
-    pub fn nuc_without_pods() -> Self {
-        Self::nuc_of(3)
+    /// Returns the tutorial topology `nuc` with three nodes, one client and no pods.
+    pub fn three_nodes_no_pods() -> Self {
+        Self::with_node_count(3)
     }
 
-    /// The same with so many nodes; 50 at most fit between the other addresses.
-    pub fn nuc_of(nodes: u8) -> Self {
+    /// Returns a topology with `nodes` nodes, one client and no pods. The node count is capped at
+    /// 50, to stay clear of other addresses on the LAN.
+    pub fn with_node_count(nodes: u8) -> Self {
         let node = |number: u8| Node {
             name: format!("nuc{number:02}"),
             role: match number {
@@ -137,13 +141,13 @@ impl Topology {
                 _ => Role::Worker,
             },
             address: Ipv4Addr::new(192, 168, 56, 100 + number),
-            pod_net: Ipv4Net::new_assert(Ipv4Addr::new(10, 244, number, 0), 24),
+            pod_cidr: Ipv4Net::new_assert(Ipv4Addr::new(10, 244, number, 0), 24),
             cni_masquerade: false,
         };
         Self {
             name: "nuc".to_owned(),
-            lan: Ipv4Net::new_assert(Ipv4Addr::new(192, 168, 56, 0), 24),
-            cluster: Ipv4Net::new_assert(Ipv4Addr::new(10, 244, 0, 0), 16),
+            lan_subnet: Ipv4Net::new_assert(Ipv4Addr::new(192, 168, 56, 0), 24),
+            cluster_cidr: Ipv4Net::new_assert(Ipv4Addr::new(10, 244, 0, 0), 16),
             nodes: (1..=nodes.min(50)).map(node).collect(),
             clients: vec![ClientSpec {
                 name: "client".to_owned(),
@@ -155,11 +159,12 @@ impl Topology {
         }
     }
 
-    /// The same with so many nodes, each machine behind a port of a router.
+    /// Returns a topology with `nodes` nodes and one client, each in its own subnet behind a
+    /// router.
     pub fn routed(nodes: u8) -> Self {
-        let mut topology = Self::nuc_of(nodes);
+        let mut topology = Self::with_node_count(nodes);
         "routed".clone_into(&mut topology.name);
-        topology.lan = Ipv4Net::new_assert(Ipv4Addr::new(192, 168, 0, 0), 16);
+        topology.lan_subnet = Ipv4Net::new_assert(Ipv4Addr::new(192, 168, 0, 0), 16);
         for node in &mut topology.nodes {
             let [.., number] = node.address.octets();
             node.address = Ipv4Addr::new(192, 168, number, 2);
@@ -169,7 +174,7 @@ impl Topology {
         topology
     }
 
-    /// Gives every node the packet filter rules of a CNI ([`Node::cni_masquerade`]).
+    /// Gives every node the netfilter rules of a typical CNI plugin ([`Node::cni_masquerade`]).
     #[must_use]
     pub fn with_cni_masquerade(mut self) -> Self {
         for node in &mut self.nodes {
@@ -178,53 +183,57 @@ impl Topology {
         self
     }
 
-    /// Has the nodes reach each other's pods through VXLAN, as Flannel does.
+    /// Routes pod traffic between nodes through VXLAN, as Flannel does.
     #[must_use]
     pub fn with_vxlan(mut self) -> Self {
         self.pod_routes = PodRoutes::Vxlan;
         self
     }
 
-    /// Gives machines and pods addresses of these families.
+    /// Sets the IP families in which machines and pods get addresses.
     #[must_use]
     pub fn with_ip_families(mut self, families: IpFamilies) -> Self {
         self.ip_families = families;
         self
     }
 
-    /// Adds a machine that only asks, beside the first one.
+    /// Adds another client machine, with the next address on the LAN.
     #[must_use]
     pub fn with_client(mut self, name: &str) -> Self {
         let next = 1 + self.clients.len() as u32;
         self.clients.push(ClientSpec {
             name: name.to_owned(),
-            address: (u32::from(self.lan.network()) + next).into(),
+            address: (u32::from(self.lan_subnet.network()) + next).into(),
         });
         self
     }
 
-    /// Who is on the LAN, nodes first, each with its address.
+    /// Returns the name and LAN address of every machine: the nodes first, then the clients.
     pub(crate) fn machines(&self) -> impl Iterator<Item = (&str, Ipv4Addr)> {
-        let nodes = self.nodes.iter().map(|it| (&*it.name, it.address));
-        nodes.chain(self.clients.iter().map(|it| (&*it.name, it.address)))
+        let nodes = self.nodes.iter().map(|node| (&*node.name, node.address));
+        nodes.chain(
+            self.clients
+                .iter()
+                .map(|client| (&*client.name, client.address)),
+        )
     }
 
-    /// The address on the LAN of a node or a client.
-    pub fn address_of(&self, machine: &str) -> Result<Ipv4Addr> {
+    /// Returns the LAN address of a node or client.
+    pub fn machine_address(&self, machine: &str) -> Result<Ipv4Addr> {
         let found = self.machines().find(|(name, _)| *name == machine);
-        let missing = || Error::new(machine, "is no machine of the LAN");
+        let missing = || Error::new(machine, "is not a machine on the LAN");
         found.map(|(_, address)| address).ok_or_else(missing)
     }
 
-    /// Adds pods of an app, dealt out to the nodes in turn.
+    /// Adds `count` pods of an application, assigned to the nodes round-robin.
     pub fn add_pods(&mut self, app: &str, kind: PodKind, port: u16, count: usize) {
         for index in 0..count {
             let node = &self.nodes[index % self.nodes.len()];
-            // .1 is the node itself.
-            let taken = self.pods.iter().filter(|pod| pod.node == node.name).count();
-            let address = u32::from(node.pod_net.network()) + 2 + taken as u32;
+            // Pod addresses start at .2, because .1 is the node's bridge.
+            let pods_on_node = self.pods.iter().filter(|pod| pod.node == node.name).count();
+            let address = u32::from(node.pod_cidr.network()) + 2 + pods_on_node as u32;
             self.pods.push(PodSpec {
-                name: format!("{app}-{}", suffix(index)),
+                name: format!("{app}-{}", pod_name_suffix(index)),
                 app: app.to_owned(),
                 node: node.name.clone(),
                 address: address.into(),
@@ -234,48 +243,51 @@ impl Topology {
         }
     }
 
-    /// The pods of an app.
-    pub fn pods_of<'a>(&'a self, app: &'a str) -> impl Iterator<Item = &'a PodSpec> {
+    /// Returns the pods of an application.
+    pub fn pods_of_app<'a>(&'a self, app: &'a str) -> impl Iterator<Item = &'a PodSpec> {
         self.pods.iter().filter(move |pod| pod.app == app)
     }
 
-    /// All nodes but this one.
-    pub(crate) fn others(&self, node: &Node) -> impl Iterator<Item = &Node> {
+    /// Returns all nodes except `node`.
+    pub(crate) fn other_nodes(&self, node: &Node) -> impl Iterator<Item = &Node> {
         self.nodes.iter().filter(|other| other.name != node.name)
     }
 
-    /// Refuses what could not be built, or would be built into something misleading.
-    pub(crate) fn check(&self) -> Result<()> {
+    /// Validates the topology. Rejects a missing node or client, IPv6 with VXLAN, duplicate names
+    /// or addresses, addresses outside their subnet, and pods on unknown nodes.
+    pub(crate) fn validate(&self) -> Result<()> {
         if self.clients.is_empty() || self.nodes.is_empty() {
             return Err(Error::new("topology", "there must be a node and a client"));
         }
-        if self.ip_families.have_ipv6() && self.pod_routes == PodRoutes::Vxlan {
-            return Err(Error::new("topology", "the tunnel of a lab has IPv4 alone"));
+        if self.ip_families.has_ipv6() && self.pod_routes == PodRoutes::Vxlan {
+            return Err(Error::new("topology", "the lab's VXLAN supports only IPv4"));
         }
-        let on_lan = self.machines().map(|(name, it)| (name, it, Some(self.lan)));
+        let on_lan = self
+            .machines()
+            .map(|(name, address)| (name, address, Some(self.lan_subnet)));
         let in_pods = self.pods.iter().map(|pod| {
             let node = self.nodes.iter().find(|node| node.name == pod.node);
-            (&*pod.name, pod.address, node.map(|it| it.pod_net))
+            (&*pod.name, pod.address, node.map(|node| node.pod_cidr))
         });
         let mut names = BTreeSet::from(["lan"]);
         let mut addresses = BTreeSet::new();
         for (name, address, net) in on_lan.chain(in_pods) {
-            let wrong = match net {
-                None => format!("{name} is on no node"),
+            let problem = match net {
+                None => format!("{name} has an unknown node"),
                 Some(net) if !net.contains(&address) => format!("{address} is not in {net}"),
-                _ if !names.insert(name) => format!("{name} is there twice"),
-                _ if !addresses.insert(address) => format!("{address} is given twice"),
+                _ if !names.insert(name) => format!("{name} is defined twice"),
+                _ if !addresses.insert(address) => format!("{address} is assigned twice"),
                 _ => continue,
             };
-            return Err(Error::new("topology", wrong));
+            return Err(Error::new("topology", problem));
         }
         Ok(())
     }
 }
 
-/// The end of a pod's name: looks like Kubernetes' and is the same in every run.
-fn suffix(index: usize) -> String {
-    // Kubernetes leaves out vowels and what is easily misread.
+/// Returns a deterministic five-character pod name suffix in the style of Kubernetes.
+fn pod_name_suffix(index: usize) -> String {
+    // Kubernetes omits vowels and easily confused characters.
     const LETTERS: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
     let mut number = (index as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 8;
     (0..5)
@@ -293,27 +305,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_class_room_is_sound_and_has_local_and_remote_pods() {
-        let nuc = Topology::nuc();
-        nuc.check().unwrap();
-        let on = |name: &str| nuc.pods.iter().filter(|pod| pod.node == name).count();
-        assert_eq!((on("nuc01"), on("nuc02"), on("nuc03")), (2, 2, 1));
-        assert_eq!(nuc.pods_of("nest-server").count(), 5);
+    fn tutorial_topology_is_valid_and_spreads_five_pods_over_three_nodes() {
+        let nuc = Topology::three_nodes_five_pods();
+        nuc.validate().unwrap();
+        let pods_on = |name: &str| nuc.pods.iter().filter(|pod| pod.node == name).count();
+        assert_eq!(
+            (pods_on("nuc01"), pods_on("nuc02"), pods_on("nuc03")),
+            (2, 2, 1)
+        );
+        assert_eq!(nuc.pods_of_app("nest-server").count(), 5);
         assert!(nuc.pods.iter().all(|pod| pod.port == 3000));
     }
 
     #[test]
-    fn what_overlaps_is_refused() {
-        let refused = |change: fn(&mut Topology), why: &str| {
-            let mut nuc = Topology::nuc();
+    fn validation_rejects_duplicate_addresses_wrong_subnets_and_unknown_nodes() {
+        let assert_rejected = |change: fn(&mut Topology), expected: &str| {
+            let mut nuc = Topology::three_nodes_five_pods();
             change(&mut nuc);
-            let error = nuc.check().unwrap_err().to_string();
-            assert!(error.contains(why), "{error}");
+            let error = nuc.validate().unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
         };
-        let twice = |it: &mut Topology| it.pods[3].address = it.pods[0].address;
-        refused(twice, "10.244.1.2 is given twice");
-        let outside = |it: &mut Topology| it.nodes[0].address = [10, 0, 0, 1].into();
-        refused(outside, "10.0.0.1 is not in 192.168.56.0/24");
-        refused(|it| it.pods[0].node.clear(), "is on no node");
+        let duplicate_address =
+            |topology: &mut Topology| topology.pods[3].address = topology.pods[0].address;
+        assert_rejected(duplicate_address, "10.244.1.2 is assigned twice");
+        let outside = |topology: &mut Topology| topology.nodes[0].address = [10, 0, 0, 1].into();
+        assert_rejected(outside, "10.0.0.1 is not in 192.168.56.0/24");
+        assert_rejected(
+            |topology| topology.pods[0].node.clear(),
+            "has an unknown node",
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! One fault, seen from outside: requests, connections and questions for the owner go on
-//! while something happens to the cluster.
+//! Measures the effect of one fault from a client's point of view. UDP probes, ARP probes and
+//! long-lived connections run while the fault is injected.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -8,286 +8,382 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use crate::arping::Arping;
-use crate::cluster::{Cluster, Condition};
+use crate::arping::ArpProber;
+use crate::cluster::{Cluster, MachineState};
 use crate::error::Result;
-use crate::long_lived::{Connection, HeldOpen};
-use crate::prober::{Ports, Prober};
-use crate::timeline::{ArpReplies, Requests};
+use crate::long_lived::{ConnectionStatus, LongLivedConnections};
+use crate::prober::{SourcePorts, UdpProber};
+use crate::timeline::{ArpProbeLog, UdpProbeLog};
 
-/// An answer may be under way for so long before it is missed.
-const UNDER_WAY: Duration = Duration::from_millis(300);
-/// Flows that go on behind a router. They ask in turn, one every millisecond.
-const FLOWS: usize = 20;
+/// Probes younger than this may still be in flight, so they do not count as lost yet.
+const IN_FLIGHT_GRACE: Duration = Duration::from_millis(300);
+/// Number of long-lived UDP flows in a routed lab. One probe is sent every millisecond, on each
+/// flow in turn.
+const UDP_FLOW_COUNT: usize = 20;
 
-/// How a fault is looked at.
+/// The parameters of a failover trial: the traffic to send, and how long to observe it.
 #[derive(Clone, Debug)]
-pub struct Plan {
-    /// The address and port that clients use, over TCP and UDP.
-    pub service: (Ipv4Addr, u16),
-    /// The time from one request to the next.
-    pub period: Duration,
-    /// Where requests come from.
-    pub ports: Ports,
-    /// How many connections are held open.
-    pub held: usize,
-    /// The client that asks.
+pub struct TrialPlan {
+    /// The VIP and port that the client sends TCP and UDP traffic to.
+    pub frontend: (Ipv4Addr, u16),
+    /// The interval between UDP probes.
+    pub probe_interval: Duration,
+    /// The choice of source ports for the UDP probes.
+    pub source_ports: SourcePorts,
+    /// The number of long-lived TCP connections to keep open during the trial.
+    pub connection_count: usize,
+    /// The name of the client machine that sends the traffic.
     pub client: String,
-    /// Another one, which only asks who the owner is: for the far side of a split.
-    pub far: Option<String>,
-    /// How long all is watched before anything happens.
-    pub before: Duration,
-    /// How long it is watched once that is done, at least and at most.
-    pub after: (Duration, Duration),
-    /// It is over early when for so long every request was answered and one owner stayed.
-    pub calm: Duration,
+    /// The name of a second client that sends only ARP probes, to observe the other side of a
+    /// network partition.
+    pub second_client: Option<String>,
+    /// The observation time before the fault is injected.
+    pub time_before_fault: Duration,
+    /// The minimum and maximum observation time after the fault is injected.
+    pub time_after_fault: (Duration, Duration),
+    /// The trial ends early once every probe was answered and the VIP had a single owner for this
+    /// long.
+    pub stable_period: Duration,
 }
 
-/// What was seen.
+/// The raw observations of a failover trial.
 #[derive(Clone, Debug)]
-pub struct Seen {
-    /// When it happened: just before the first thing was done.
-    pub fault: Duration,
-    /// When the last thing was done.
-    pub done: Duration,
-    /// The time from one question for the owner to the next.
-    pub period: Duration,
-    /// What the client asked and got.
-    pub requests: Requests,
-    /// Behind a router: the same of each flow that goes on, if its pod does.
-    pub flows: Vec<Requests>,
-    /// Whose the address was, to the client.
-    pub near: ArpReplies,
-    /// The same to the other client.
-    pub far: Option<ArpReplies>,
-    /// The connections: whether each goes on, and where it came from.
-    pub connections: Vec<(Connection, Fate)>,
-    /// Whether calm had come back in time.
-    pub calm: bool,
+pub struct TrialRecording {
+    /// The time at which fault injection started.
+    pub fault_started_at: Duration,
+    /// The time at which fault injection finished.
+    pub injection_finished_at: Duration,
+    /// The interval between ARP probes.
+    pub arp_probe_interval: Duration,
+    /// The client's UDP probes and their replies.
+    pub udp_probes: UdpProbeLog,
+    /// In a routed lab, the probes of each long-lived UDP flow whose pod survived the fault.
+    pub surviving_flows: Vec<UdpProbeLog>,
+    /// The ARP probes for the VIP from the main client.
+    pub arp_probes: ArpProbeLog,
+    /// The ARP probes for the VIP from the second client, if there is one.
+    pub second_client_arp_probes: Option<ArpProbeLog>,
+    /// The final status of each long-lived connection, and whether it survived or why it broke.
+    pub connections: Vec<(ConnectionStatus, ConnectionFate)>,
+    /// True if the cluster became stable again before the maximum observation time.
+    pub recovered: bool,
 }
 
-/// What became of a connection, and why.
+/// Records whether a long-lived connection survived a fault, and if not, why it broke.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Fate {
-    /// It goes on.
+pub enum ConnectionFate {
+    /// The connection survived.
     Alive,
-    /// Its pod is on a node that has no power, hangs, or is cut off.
+    /// The connection broke because its pod's node is powered off, frozen or unreachable.
     PodGone,
-    /// Its pod lives, but its slot leads to another one now.
+    /// The connection broke although its pod is up, because its hash slot now selects another
+    /// backend.
     SlotChanged,
-    /// Its pod lives and its slot still leads there.
+    /// The connection broke although its pod is up and its hash slot is not known to have changed.
     Unexplained,
 }
 
-/// The numbers of one trial.
+/// The metrics computed from one failover trial.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Outcome {
-    /// Requests made after the fault.
-    pub requests: usize,
-    /// Those of all that were never answered.
-    pub lost: usize,
-    /// The longest time between two answers, in ms; none: no answer came any more.
-    pub gap: Option<u64>,
-    /// The same of the one of [`Seen::flows`] that waited longest; `u64::MAX` for ever.
-    pub pause: u64,
-    /// From the fault to the last request that was lost, in ms.
-    pub lossy: u64,
-    /// The time in which nobody answered for the address, in ms.
-    pub unowned: u64,
-    /// The time in which several did, in ms, on the side where it was longer.
-    pub several: u64,
-    /// From the fault to the last answer of more than one, in ms.
-    pub single_after: u64,
-    /// How often the owner changed.
-    pub changes: usize,
-    /// Connections by what became of them.
-    pub connections: BTreeMap<Fate, usize>,
-    /// Whether calm had come back in time.
-    pub calm: bool,
+pub struct TrialMetrics {
+    /// The number of UDP probes sent after the fault.
+    #[serde(rename = "requests")]
+    pub probes_after_fault: usize,
+    /// The number of UDP probes in the whole trial that got no reply.
+    #[serde(rename = "lost")]
+    pub lost_probes: usize,
+    /// The longest gap between two replies in milliseconds, or `None` if replies never resumed.
+    #[serde(rename = "gap")]
+    pub longest_gap_ms: Option<u64>,
+    /// The longest gap between replies on any of [`TrialRecording::surviving_flows`] in
+    /// milliseconds, or `u64::MAX` if a flow never resumed.
+    #[serde(rename = "pause")]
+    pub longest_flow_gap_ms: u64,
+    /// The time from the fault to the last lost probe, in milliseconds.
+    #[serde(rename = "lossy")]
+    pub time_to_last_loss_ms: u64,
+    /// The total time during which no node answered ARP for the VIP, in milliseconds.
+    #[serde(rename = "unowned")]
+    pub no_owner_ms: u64,
+    /// The total time during which several nodes answered ARP for the VIP, in milliseconds. With
+    /// two clients, this is the larger of their measurements.
+    #[serde(rename = "several")]
+    pub multiple_owners_ms: u64,
+    /// The time from the fault to the last ARP probe that several nodes answered, in milliseconds.
+    #[serde(rename = "single_after")]
+    pub time_to_single_owner_ms: u64,
+    /// The number of times that the VIP's owner changed.
+    #[serde(rename = "changes")]
+    pub owner_changes: usize,
+    /// The number of long-lived connections that survived, and that broke for each reason.
+    #[serde(rename = "connections")]
+    pub connections_by_fate: BTreeMap<ConnectionFate, usize>,
+    /// True if the cluster became stable again before the maximum observation time.
+    #[serde(rename = "calm")]
+    pub recovered: bool,
 }
 
-// === impl Plan ===
+// === impl TrialPlan ===
 
-impl Plan {
-    /// The tutorial's service, by the first client, as the project's bounds are stated: a
-    /// request every 10 ms, each a new flow.
+impl TrialPlan {
+    /// Creates the default plan, for which the documented failover times hold: the first client
+    /// probes the cluster's first Service every 10 ms, each time as a new flow.
     pub fn new(cluster: &Cluster) -> Self {
         let service = &cluster.services()[0];
         Self {
-            service: (service.address, service.port),
-            period: Duration::from_millis(10),
-            ports: Ports::Fresh,
-            held: 0,
+            frontend: (service.address, service.port),
+            probe_interval: Duration::from_millis(10),
+            source_ports: SourcePorts::NewPerProbe,
+            connection_count: 0,
             client: cluster.lab().topology().clients[0].name.clone(),
-            far: None,
-            before: Duration::from_secs(1),
-            after: (Duration::from_secs(3), Duration::from_secs(15)),
-            calm: Duration::from_millis(1500),
+            second_client: None,
+            time_before_fault: Duration::from_secs(1),
+            time_after_fault: (Duration::from_secs(3), Duration::from_secs(15)),
+            stable_period: Duration::from_millis(1500),
         }
     }
 
-    /// The same with connections, which need longer to show whether they live: a segment
-    /// that was lost is sent again after up to 3.2 s.
+    /// Adds `count` long-lived connections and extends the minimum observation time, because TCP
+    /// may take up to 3.2 s to retransmit a lost segment.
     #[must_use]
-    pub fn holding(self, count: usize) -> Self {
+    pub fn with_connections(self, count: usize) -> Self {
         Self {
-            held: count,
-            after: (Duration::from_secs(5), self.after.1),
+            connection_count: count,
+            time_after_fault: (Duration::from_secs(5), self.time_after_fault.1),
             ..self
         }
     }
 
-    /// Watches the cluster while `act` does something to it.
-    pub fn observe(
+    /// Runs the trial: starts the probes and connections, calls `inject_fault`, and records until
+    /// the cluster is stable or the time is up.
+    pub fn run_trial(
         &self,
         cluster: &Cluster,
-        act: impl FnOnce(&Cluster) -> Result<()>,
-    ) -> Result<Seen> {
-        let (lab, began) = (cluster.lab(), Instant::now());
-        let to = SocketAddr::from(self.service);
-        let namespace = lab.node(&self.client);
-        let asking = self.asking();
-        let watch = |from: &str| Arping::start(lab, from, self.service.0, asking, began);
-        let held = HeldOpen::open(namespace, to, self.held)?;
-        // Behind a router nobody asks for link addresses.
-        let near = (!lab.is_routed()).then(|| watch(&self.client));
-        let near = near.transpose()?;
-        let far = self.far.as_deref().map(watch).transpose()?;
-        let prober = Prober::start(namespace, to, self.period, self.ports, began);
-        let (period, ports) = (Duration::from_millis(1), Ports::Fixed(FLOWS));
-        let kept = lab
+        inject_fault: impl FnOnce(&Cluster) -> Result<()>,
+    ) -> Result<TrialRecording> {
+        let (lab, start_time) = (cluster.lab(), Instant::now());
+        let target = SocketAddr::from(self.frontend);
+        let namespace = lab.netns(&self.client);
+        let arp_interval = self.arp_probe_interval();
+        let start_arp_prober =
+            |from: &str| ArpProber::start(lab, from, self.frontend.0, arp_interval, start_time);
+        let long_lived = LongLivedConnections::open(namespace, target, self.connection_count)?;
+        // In a routed lab the client does not resolve the VIP by ARP.
+        let arp_probes = (!lab.is_routed()).then(|| start_arp_prober(&self.client));
+        let arp_probes = arp_probes.transpose()?;
+        let second_arp_probes = self
+            .second_client
+            .as_deref()
+            .map(start_arp_prober)
+            .transpose()?;
+        let prober = UdpProber::start(
+            namespace,
+            target,
+            self.probe_interval,
+            self.source_ports,
+            start_time,
+        );
+        let (period, ports) = (Duration::from_millis(1), SourcePorts::Fixed(UDP_FLOW_COUNT));
+        let flow_probes = lab
             .is_routed()
-            .then(|| Prober::start(namespace, to, period, ports, began));
-        sleep(self.before);
-        let fault = began.elapsed();
-        act(cluster)?;
-        let done = began.elapsed();
-        let calm = self.wait_calm(began, &prober, near.as_ref());
-        let recent = Duration::from_secs(1);
-        let connections = held.stop()?.into_iter();
-        let connections: Vec<_> = connections.map(|it| (it.is_alive(recent), it)).collect();
+            .then(|| UdpProber::start(namespace, target, period, ports, start_time));
+        sleep(self.time_before_fault);
+        let fault_started_at = start_time.elapsed();
+        inject_fault(cluster)?;
+        let injection_finished_at = start_time.elapsed();
+        let recovered = self.wait_until_stable(start_time, &prober, arp_probes.as_ref());
+        let max_idle = Duration::from_secs(1);
+        let connections = long_lived.stop()?.into_iter();
+        let connections: Vec<_> = connections
+            .map(|connection| (connection.is_alive(max_idle), connection))
+            .collect();
         let requests = prober.stop()?;
-        let kept = kept.map(Prober::stop).transpose()?.unwrap_or_default();
-        let near = near.map(Arping::stop).transpose()?.unwrap_or_default();
-        let far = far.map(Arping::stop).transpose()?;
+        let flow_probes = flow_probes
+            .map(UdpProber::stop)
+            .transpose()?
+            .unwrap_or_default();
+        let arp_probes = arp_probes
+            .map(ArpProber::stop)
+            .transpose()?
+            .unwrap_or_default();
+        let second_arp_probes = second_arp_probes.map(ArpProber::stop).transpose()?;
         let fates = connections.into_iter().map(|(alive, connection)| {
             let fate = match alive {
-                true => Fate::Alive,
-                false => why(cluster, self, &connection),
+                true => ConnectionFate::Alive,
+                false => diagnose_broken_connection(cluster, self, &connection),
             };
             (connection, fate)
         });
-        Ok(Seen {
-            fault,
-            done,
-            period: asking,
-            requests,
-            flows: living_flows(cluster, &kept),
-            near,
-            far,
+        Ok(TrialRecording {
+            fault_started_at,
+            injection_finished_at,
+            arp_probe_interval: arp_interval,
+            udp_probes: requests,
+            surviving_flows: surviving_flows(cluster, &flow_probes),
+            arp_probes,
+            second_client_arp_probes: second_arp_probes,
             connections: fates.collect(),
-            calm,
+            recovered,
         })
     }
 
-    /// The owner is asked for as often as requests are made, but no more than every 10 ms:
-    /// all machines hear that.
-    fn asking(&self) -> Duration {
-        self.period.max(Duration::from_millis(10))
+    /// Returns the interval between ARP probes: that of the UDP probes, but at least 10 ms, because
+    /// every machine receives the broadcasts.
+    fn arp_probe_interval(&self) -> Duration {
+        self.probe_interval.max(Duration::from_millis(10))
     }
 
-    /// Waits as the plan says; tells whether calm has come back.
-    fn wait_calm(&self, began: Instant, prober: &Prober, near: Option<&Arping>) -> bool {
-        let (least, most) = self.after;
-        let done = began.elapsed();
+    /// Waits until the cluster is stable, within the limits of `time_after_fault`. Returns whether
+    /// it became stable.
+    fn wait_until_stable(
+        &self,
+        start_time: Instant,
+        prober: &UdpProber,
+        arp_prober: Option<&ArpProber>,
+    ) -> bool {
+        let (min_wait, max_wait) = self.time_after_fault;
+        let wait_start = start_time.elapsed();
         loop {
             sleep(Duration::from_millis(100));
-            let now = began.elapsed();
-            let since = now.saturating_sub(self.calm + UNDER_WAY);
-            let owned = near.is_none_or(|it| it.so_far().since(since).len() == 1);
-            let calm = since >= done && owned && is_calm(&prober.so_far(), since, now);
-            if (calm && now >= done + least) || now >= done + most {
-                return calm;
+            let now = start_time.elapsed();
+            let since = now.saturating_sub(self.stable_period + IN_FLIGHT_GRACE);
+            let has_single_owner = arp_prober
+                .is_none_or(|prober| prober.snapshot().responders_since(since).len() == 1);
+            let is_stable = since >= wait_start
+                && has_single_owner
+                && all_probes_answered(&prober.snapshot(), since, now);
+            if (is_stable && now >= wait_start + min_wait) || now >= wait_start + max_wait {
+                return is_stable;
             }
         }
     }
 }
 
-/// The requests of each flow whose first answer came from a pod that is still there.
-fn living_flows(cluster: &Cluster, all: &Requests) -> Vec<Requests> {
-    let flow = |index| Requests(all.0.iter().skip(index).step_by(FLOWS).cloned().collect());
-    let lives = |flow: &Requests| {
-        let first = flow.0.iter().find_map(|it| it.answer.as_ref());
+/// Splits the probe log by flow, and returns the flows whose first reply came from a pod on a node
+/// that is still up.
+fn surviving_flows(cluster: &Cluster, probes: &UdpProbeLog) -> Vec<UdpProbeLog> {
+    let flow = |index| {
+        UdpProbeLog(
+            probes
+                .0
+                .iter()
+                .skip(index)
+                .step_by(UDP_FLOW_COUNT)
+                .cloned()
+                .collect(),
+        )
+    };
+    let pod_is_up = |flow: &UdpProbeLog| {
+        let first = flow.0.iter().find_map(|probe| probe.reply.as_ref());
         first.is_some_and(|(_, pod)| {
-            cluster.condition(&cluster.lab().pod(pod).spec().node) == Condition::Up
+            cluster.machine_state(&cluster.lab().pod(pod).spec().node) == MachineState::Up
         })
     };
-    (0..FLOWS).map(flow).filter(lives).collect()
+    (0..UDP_FLOW_COUNT).map(flow).filter(pod_is_up).collect()
 }
 
-/// Whether all that was asked from then on, and not only just now, was answered.
-fn is_calm(requests: &Requests, since: Duration, now: Duration) -> bool {
-    let until = now.saturating_sub(UNDER_WAY);
-    let recent = requests.0.iter().rev().take_while(|it| it.sent >= since);
-    let mut due = recent.filter(|it| it.sent <= until);
-    due.all(|it| it.answer.is_some())
+/// Returns whether every probe sent since `since` was answered, ignoring probes that may still be
+/// in flight.
+fn all_probes_answered(requests: &UdpProbeLog, since: Duration, now: Duration) -> bool {
+    let until = now.saturating_sub(IN_FLIGHT_GRACE);
+    let recent = requests
+        .0
+        .iter()
+        .rev()
+        .take_while(|probe| probe.sent_at >= since);
+    let mut due = recent.filter(|probe| probe.sent_at <= until);
+    due.all(|probe| probe.reply.is_some())
 }
 
-/// Why a connection is no longer what it was, asked of a node that has not seen it.
-fn why(cluster: &Cluster, plan: &Plan, connection: &Connection) -> Fate {
+/// Determines why a connection broke. Runs `naru explain` on a node without a flow entry for the
+/// connection, to see which backend its slot selects now.
+fn diagnose_broken_connection(
+    cluster: &Cluster,
+    plan: &TrialPlan,
+    connection: &ConnectionStatus,
+) -> ConnectionFate {
     let topology = cluster.lab().topology();
-    let pod = topology.pods.iter().find(|it| it.name == connection.pod);
+    let pod = topology.pods.iter().find(|pod| pod.name == connection.pod);
     let Some(pod) = pod else {
-        return Fate::Unexplained;
+        return ConnectionFate::Unexplained;
     };
-    if cluster.condition(&pod.node) != Condition::Up {
-        return Fate::PodGone;
+    if cluster.machine_state(&pod.node) != MachineState::Up {
+        return ConnectionFate::PodGone;
     }
-    let (vip, port) = plan.service;
-    let (from, to) = (connection.from.to_string(), format!("{vip}:{port}"));
-    let own = format!("{}:{}", pod.address, pod.port);
-    let told = topology.nodes.iter().filter_map(|node| {
+    let (vip, port) = plan.frontend;
+    let (from, target) = (connection.client_addr.to_string(), format!("{vip}:{port}"));
+    let original_backend = format!("{}:{}", pod.address, pod.port);
+    let same_backend = topology.nodes.iter().filter_map(|node| {
         let agent = cluster.agent(&node.name).ok()?;
-        let told = agent.json(&["explain", &from, &to]).ok()?;
-        let fresh = told["from_flow"] == serde_json::json!(false);
-        fresh.then(|| told["backend"].as_str().unwrap_or_default() == own)
+        let explanation = agent.run_cli_json(&["explain", &from, &target]).ok()?;
+        let has_no_flow_entry = explanation["from_flow"] == serde_json::json!(false);
+        has_no_flow_entry
+            .then(|| explanation["backend"].as_str().unwrap_or_default() == original_backend)
     });
-    match told.into_iter().next() {
-        Some(false) => Fate::SlotChanged,
-        _ => Fate::Unexplained,
+    match same_backend.into_iter().next() {
+        Some(false) => ConnectionFate::SlotChanged,
+        _ => ConnectionFate::Unexplained,
     }
 }
 
-// === impl Seen ===
+// === impl TrialRecording ===
 
-impl Seen {
-    /// The numbers.
-    pub fn outcome(&self) -> Outcome {
-        let sides = || [Some(&self.near), self.far.as_ref()].into_iter().flatten();
-        let longest =
-            |of: &dyn Fn(&ArpReplies) -> Duration| ms(sides().map(of).max().unwrap_or_default());
+impl TrialRecording {
+    /// Computes the trial's metrics from the recorded probes and connections.
+    pub fn compute_metrics(&self) -> TrialMetrics {
+        let sides = || {
+            [
+                Some(&self.arp_probes),
+                self.second_client_arp_probes.as_ref(),
+            ]
+            .into_iter()
+            .flatten()
+        };
+        let longest = |metric: &dyn Fn(&ArpProbeLog) -> Duration| {
+            to_millis(sides().map(metric).max().unwrap_or_default())
+        };
         let mut connections = BTreeMap::new();
         for (_, fate) in &self.connections {
             *connections.entry(*fate).or_default() += 1;
         }
-        let pause = |flow: &Requests| flow.longest_gap(self.fault).map_or(u64::MAX, ms);
-        Outcome {
-            pause: self.flows.iter().map(pause).max().unwrap_or_default(),
-            requests: self.requests.since(self.fault),
-            lost: self.requests.lost(),
-            gap: self.requests.longest_gap(self.fault).map(ms),
-            lossy: ms(self.requests.healthy_after(self.fault)),
-            unowned: ms(self.near.without(self.fault, self.period)),
-            several: longest(&|it| it.with_several(self.fault)),
-            single_after: longest(&|it| it.single_after(self.fault)),
-            changes: self.near.owners().len().saturating_sub(1),
-            connections,
-            calm: self.calm,
+        let flow_gap_ms = |flow: &UdpProbeLog| {
+            flow.longest_reply_gap(self.fault_started_at)
+                .map_or(u64::MAX, to_millis)
+        };
+        TrialMetrics {
+            longest_flow_gap_ms: self
+                .surviving_flows
+                .iter()
+                .map(flow_gap_ms)
+                .max()
+                .unwrap_or_default(),
+            probes_after_fault: self.udp_probes.count_sent_since(self.fault_started_at),
+            lost_probes: self.udp_probes.count_lost(),
+            longest_gap_ms: self
+                .udp_probes
+                .longest_reply_gap(self.fault_started_at)
+                .map(to_millis),
+            time_to_last_loss_ms: to_millis(
+                self.udp_probes.time_to_last_loss(self.fault_started_at),
+            ),
+            no_owner_ms: to_millis(
+                self.arp_probes
+                    .time_without_responder(self.fault_started_at, self.arp_probe_interval),
+            ),
+            multiple_owners_ms: longest(&|log| {
+                log.time_with_multiple_responders(self.fault_started_at)
+            }),
+            time_to_single_owner_ms: longest(&|log| {
+                log.time_to_single_responder(self.fault_started_at)
+            }),
+            owner_changes: self.arp_probes.owner_history().len().saturating_sub(1),
+            connections_by_fate: connections,
+            recovered: self.recovered,
         }
     }
 }
 
-fn ms(time: Duration) -> u64 {
+fn to_millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }

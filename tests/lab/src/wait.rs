@@ -1,22 +1,26 @@
-//! Waiting for what takes its time.
+//! Retries an operation until it succeeds or times out.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// Between two attempts.
-const SHORTEST: Duration = Duration::from_millis(5);
-const LONGEST: Duration = Duration::from_secs(1);
+/// The minimum and maximum delay between two attempts.
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(5);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Tries until it succeeds; gives the last error where that takes longer than `patience`.
+/// Calls `attempt` until it returns `Ok`. Returns the last error once `timeout` has expired.
 ///
-/// Each pause is longer than the attempt before it: who is waited for gets most of the machine.
-pub fn until<T, E>(patience: Duration, mut attempt: impl FnMut() -> Result<T, E>) -> Result<T, E> {
-    let began = Instant::now();
+/// The delay after an attempt is three times the attempt's duration, between 5 ms and 1 s, so that
+/// the awaited process gets most of the CPU.
+pub fn retry_until_ok<T, E>(
+    timeout: Duration,
+    mut attempt: impl FnMut() -> Result<T, E>,
+) -> Result<T, E> {
+    let start_time = Instant::now();
     loop {
-        let tried = Instant::now();
+        let attempt_start = Instant::now();
         match attempt() {
-            Err(_) if began.elapsed() < patience => {
-                sleep((3 * tried.elapsed()).clamp(SHORTEST, LONGEST));
+            Err(_) if start_time.elapsed() < timeout => {
+                sleep((3 * attempt_start.elapsed()).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY));
             }
             outcome => return outcome,
         }

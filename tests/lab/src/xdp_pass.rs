@@ -1,9 +1,9 @@
-//! The XDP program on the switch's ports, which lets everything pass.
+//! A no-op XDP program for the switch ports, which returns `XDP_PASS` for every frame.
 //!
-//! A veth end that has NAPI takes the frames that an XDP program on the other end sends
-//! back (XDP_TX), but it is woken for them only where it has a program itself: else they
-//! wait in its ring until an ordinary packet happens to come (Linux 6.18). A real switch
-//! needs no such help.
+//! A veth with NAPI enabled receives the frames that an XDP program on its peer sends with
+//! `XDP_TX`. However, its NAPI poll is only scheduled for them if the veth has an XDP program of
+//! its own. Otherwise the frames wait in the ring until an ordinary packet arrives (Linux 6.18). A
+//! real switch does not need this workaround.
 
 use std::path::Path;
 use std::{fs, io};
@@ -14,35 +14,35 @@ use object::{
 };
 
 use crate::error::{Error, Result};
-use crate::host_command::{feed, tool};
+use crate::host_command::{run_with_stdin, system_command};
 use crate::netns::NetNs;
 
-/// `r0 = XDP_PASS; exit`
-const CODE: [u8; 16] = [0xb7, 0, 0, 0, 2, 0, 0, 0, 0x95, 0, 0, 0, 0, 0, 0, 0];
+/// BPF bytecode for `r0 = XDP_PASS; exit`.
+const BYTECODE: [u8; 16] = [0xb7, 0, 0, 0, 2, 0, 0, 0, 0x95, 0, 0, 0, 0, 0, 0, 0];
 
-/// The section that holds the program, by which loaders know its kind.
+/// The ELF section that holds the program. Loaders derive the program type from this name.
 const SECTION: &str = "xdp";
 
-/// Writes the program.
-pub(crate) fn write(file: &Path) -> Result<()> {
-    let failed = || Error::io(file.display());
-    let bytes = object().map_err(|error| failed()(io::Error::other(error)))?;
-    fs::write(file, bytes).map_err(failed())
+/// Writes the `XDP_PASS` program to `file` as an ELF object.
+pub(crate) fn write_object_file(file: &Path) -> Result<()> {
+    let io_error = || Error::io(file.display());
+    let bytes = build_elf_object().map_err(|error| io_error()(io::Error::other(error)))?;
+    fs::write(file, bytes).map_err(io_error())
 }
 
-/// Attaches the program in `file` to a device of a namespace.
+/// Attaches the program in `file` to `device` in native XDP mode.
 pub(crate) fn attach(namespace: &NetNs, file: &Path, device: &str) -> Result<()> {
-    // `ip` wants a BPF file system, and would leave directories in the first one that
-    // it finds. Where it sees none it mounts its own, which ends with it.
+    // `ip` needs a bpffs and would leave directories in the first one it finds. In a private mount
+    // namespace without a bpffs, it mounts its own, which disappears when it exits.
     const SCRIPT: &str = "umount --all --types bpf; exec ip -n \"$0\" -batch -";
-    let mut command = tool("unshare");
+    let mut command = system_command("unshare");
     command.args(["--mount", "sh", "-c", SCRIPT, namespace.name()]);
     let file = file.display();
     let line = format!("link set {device} xdpdrv object {file} section {SECTION}\n");
-    feed(&mut command, &line).map(drop)
+    run_with_stdin(&mut command, &line).map(drop)
 }
 
-fn object() -> std::result::Result<Vec<u8>, object::write::Error> {
+fn build_elf_object() -> std::result::Result<Vec<u8>, object::write::Error> {
     let mut object = Object::new(BinaryFormat::Elf, Architecture::Bpf, Endianness::Little);
     let section = object.add_section(Vec::new(), SECTION.into(), SectionKind::Text);
     let symbol = object.add_symbol(Symbol {
@@ -55,7 +55,7 @@ fn object() -> std::result::Result<Vec<u8>, object::write::Error> {
         section: SymbolSection::Section(section),
         flags: SymbolFlags::None,
     });
-    object.add_symbol_data(symbol, section, &CODE, 8);
+    object.add_symbol_data(symbol, section, &BYTECODE, 8);
     let license = object.add_section(Vec::new(), "license".into(), SectionKind::Data);
     object.append_section_data(license, b"Dual MIT/GPL\0", 1);
     object.write()

@@ -1,5 +1,5 @@
-//! The tier `browser`: the status page in Chromium, on a client's machine of a LAN. Screenshots go
-//! to `target/tmp`.
+//! The `browser` test tier: loads the status page in Chromium on the client machine of a lab LAN.
+//! Screenshots are written to `target/tmp`.
 #![allow(clippy::unwrap_used)]
 
 use std::{
@@ -7,127 +7,132 @@ use std::{
     time::Duration,
 };
 
-use naru_lab::{Cluster, ClusterOptions, Endpoint, NetNs, ServiceSpec, Topology, until};
-use naru_tests::naru;
+use naru_lab::{Cluster, ClusterOptions, Endpoint, NetNs, ServiceSpec, Topology, retry_until_ok};
+use naru_tests::naru_binary;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-const DRIVER: &str = "http://127.0.0.1:9515/session";
-const PATIENCE: Duration = Duration::from_secs(30);
-/// Keys, as WebDriver names them.
+const WEBDRIVER_URL: &str = "http://127.0.0.1:9515/session";
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+/// WebDriver's key codes for Tab and Enter.
 const TAB: &str = "\u{e004}";
 const ENTER: &str = "\u{e007}";
 
-/// A window of Chromium, by the WebDriver protocol.
+/// A headless Chromium window, controlled through the WebDriver protocol.
 struct Browser<'a> {
-    machine: &'a NetNs,
-    driver: Child,
-    session: String,
+    namespace: &'a NetNs,
+    chromedriver: Child,
+    session_id: String,
     _profile: TempDir,
 }
 
 impl<'a> Browser<'a> {
-    fn open(machine: &'a NetNs, width: u32, more: &[&str]) -> Self {
+    fn open(namespace: &'a NetNs, width: u32, extra_args: &[&str]) -> Self {
         let profile = tempfile::tempdir().unwrap();
-        let mut driver = machine.command("chromedriver");
+        let mut driver = namespace.command("chromedriver");
         let driver = driver.arg("--port=9515").stdout(Stdio::null()).spawn();
         let mut browser = Self {
-            machine,
-            driver: driver.unwrap(),
-            session: String::new(),
+            namespace,
+            chromedriver: driver.unwrap(),
+            session_id: String::new(),
             _profile: profile,
         };
         let mut args = vec![
             "--headless".to_owned(),
             "--hide-scrollbars".to_owned(),
-            // This tier runs as root, for whom Chromium has no sandbox.
+            // This tier runs as root, and Chromium's sandbox does not support root.
             "--no-sandbox".to_owned(),
             "--disable-background-networking".to_owned(),
             "--disable-component-update".to_owned(),
             "--disable-sync".to_owned(),
             format!("--user-data-dir={}", browser._profile.path().display()),
         ];
-        args.extend(more.iter().map(ToString::to_string));
-        // A headless window may be narrower than others.
+        args.extend(extra_args.iter().map(ToString::to_string));
+        // Device emulation allows a narrower viewport than a normal window does.
         let device = json!({"width": width, "height": 740, "pixelRatio": 1, "mobile": false, "touch": false});
         let options = json!({"args": args, "mobileEmulation": {"deviceMetrics": device}});
-        let wanted = json!({"capabilities": {"alwaysMatch": {
+        let capabilities = json!({"capabilities": {"alwaysMatch": {
             "goog:chromeOptions": options, "goog:loggingPrefs": {"browser": "ALL"},
         }}});
-        let session = until(PATIENCE, || {
-            let answer = browser.ask("", &wanted);
-            answer["sessionId"]
+        let session = retry_until_ok(WAIT_TIMEOUT, || {
+            let response = browser.send_webdriver_request("", &capabilities);
+            response["sessionId"]
                 .as_str()
                 .map(str::to_owned)
-                .ok_or(answer)
+                .ok_or(response)
         });
-        browser.session = session.unwrap();
+        browser.session_id = session.unwrap();
         browser
     }
 
-    /// The value of what the driver answers.
-    fn ask(&self, path: &str, body: &Value) -> Value {
-        let url = format!("{DRIVER}{path}");
+    /// Sends a WebDriver request and returns the `value` field of the response, or null if the
+    /// request fails.
+    fn send_webdriver_request(&self, path: &str, body: &Value) -> Value {
+        let url = format!("{WEBDRIVER_URL}{path}");
         let json = "Content-Type: application/json";
         let args = ["-s", "-H", json, "--data-binary", "@-", &url];
-        let answer = self.machine.feed("curl", &args, &body.to_string());
-        let answer = answer.unwrap_or_default();
-        serde_json::from_str::<Value>(&answer).map_or(Value::Null, |mut it| it["value"].take())
+        let response = self
+            .namespace
+            .run_with_stdin("curl", &args, &body.to_string());
+        let response = response.unwrap_or_default();
+        serde_json::from_str::<Value>(&response)
+            .map_or(Value::Null, |mut parsed| parsed["value"].take())
     }
 
-    fn go(&self, url: &str) {
-        self.ask(&format!("/{}/url", self.session), &json!({"url": url}));
+    fn navigate_to(&self, url: &str) {
+        self.send_webdriver_request(&format!("/{}/url", self.session_id), &json!({"url": url}));
     }
 
-    /// What a line of JavaScript gives on the page.
-    fn run(&self, line: &str) -> Value {
-        let script = json!({"script": format!("return {line}"), "args": []});
-        self.ask(&format!("/{}/execute/sync", self.session), &script)
+    /// Evaluates a JavaScript expression on the page and returns its value.
+    fn evaluate_script(&self, expression: &str) -> Value {
+        let script = json!({"script": format!("return {expression}"), "args": []});
+        self.send_webdriver_request(&format!("/{}/execute/sync", self.session_id), &script)
     }
 
     #[track_caller]
-    fn wait(&self, line: &str) {
-        let there = || match self.run(line) {
+    fn wait_until_true(&self, expression: &str) {
+        let is_true = || match self.evaluate_script(expression) {
             Value::Bool(true) => Ok(()),
-            other => Err(format!("{line}: {other}")),
+            value => Err(format!("{expression}: {value}")),
         };
-        until(PATIENCE, there).unwrap();
+        retry_until_ok(WAIT_TIMEOUT, is_true).unwrap();
     }
 
-    fn press(&self, keys: &str) {
+    fn press_keys(&self, keys: &str) {
         let events = keys
             .chars()
             .flat_map(|key| ["keyDown", "keyUp"].map(|event| json!({"type": event, "value": key})));
         let keyboard = json!({"type": "key", "id": "keys", "actions": Vec::from_iter(events)});
-        let path = format!("/{}/actions", self.session);
-        self.ask(&path, &json!({"actions": [keyboard]}));
+        let path = format!("/{}/actions", self.session_id);
+        self.send_webdriver_request(&path, &json!({"actions": [keyboard]}));
     }
 
-    /// Presses Tab until such an element has the focus, and shows it.
+    /// Presses Tab until an element that matches `selector` has visible keyboard focus.
     #[track_caller]
-    fn tab_to(&self, selector: &str) {
+    fn press_tab_until_focused(&self, selector: &str) {
         let focused = format!("document.activeElement.matches('{selector}:focus-visible')");
         let reached = (0..30).any(|_| {
-            self.press(TAB);
-            self.run(&focused) == true
+            self.press_keys(TAB);
+            self.evaluate_script(&focused) == true
         });
-        assert!(reached, "Tab does not lead to {selector}");
+        assert!(reached, "pressing Tab never focuses {selector}");
     }
 
-    fn screenshot(&self, name: &str) {
+    fn save_screenshot(&self, name: &str) {
         let params = json!({"captureBeyondViewport": true});
         let command = json!({"cmd": "Page.captureScreenshot", "params": params});
-        let taken = self.ask(&format!("/{}/goog/cdp/execute", self.session), &command);
+        let response = self
+            .send_webdriver_request(&format!("/{}/goog/cdp/execute", self.session_id), &command);
         let file = format!("{}/{name}.png", env!("CARGO_TARGET_TMPDIR"));
         let decode = ["-c", "base64 -d >\"$0\"", &file];
-        let png = taken["data"].as_str().unwrap();
-        self.machine.feed("sh", &decode, png).unwrap();
+        let png = response["data"].as_str().unwrap();
+        self.namespace.run_with_stdin("sh", &decode, png).unwrap();
     }
 
-    /// What the browser complains of, blocked scripts and styles among it.
-    fn complaints(&self) -> Value {
-        self.ask(
-            &format!("/{}/se/log", self.session),
+    /// Returns the browser's console log, which includes errors about blocked scripts and styles.
+    fn console_log(&self) -> Value {
+        self.send_webdriver_request(
+            &format!("/{}/se/log", self.session_id),
             &json!({"type": "browser"}),
         )
     }
@@ -135,63 +140,71 @@ impl<'a> Browser<'a> {
 
 impl Drop for Browser<'_> {
     fn drop(&mut self) {
-        let url = format!("{DRIVER}/{}", self.session);
-        // Chromium ends with its session, and the driver has no other one.
-        let _ = self.machine.run("curl", &["-s", "-X", "DELETE", &url]);
-        let _ = self.driver.kill();
-        let _ = self.driver.wait();
+        let url = format!("{WEBDRIVER_URL}/{}", self.session_id);
+        // Deleting the driver's only session makes Chromium exit.
+        let _ = self.namespace.run("curl", &["-s", "-X", "DELETE", &url]);
+        let _ = self.chromedriver.kill();
+        let _ = self.chromedriver.wait();
     }
 }
 
-const PAGE: &str = "http://192.168.56.101:7948/";
+const STATUS_PAGE_URL: &str = "http://192.168.56.101:7948/";
 
-/// One test, because Chromium and three agents take all cores.
+/// Runs all browser checks in a single test, because Chromium and three agents already use every
+/// CPU core.
 #[test]
-fn the_status_page_works_in_a_browser() {
-    let options = ClusterOptions::new(naru()).args(["--metrics", "0.0.0.0:7948"]);
-    let cluster = Cluster::start(Topology::nuc(), &options).unwrap();
+fn the_status_page_renders_refreshes_and_accepts_keyboard_input_in_chromium() {
+    let options = ClusterOptions::new(naru_binary()).with_agent_args(["--metrics", "0.0.0.0:7948"]);
+    let cluster = Cluster::start(Topology::three_nodes_five_pods(), &options).unwrap();
     let client = cluster.lab().client();
-    fits_light_and_dark_screens(client.namespace());
+    assert_page_fits_light_desktop_and_dark_phone(client.namespace());
 
     let browser = Browser::open(client.namespace(), 360, &[]);
-    browser.go(PAGE);
-    browser.tab_to("tbody summary");
-    browser.press(ENTER);
-    renews_itself_with_names_as_text(&browser, &cluster);
-    browser.wait("document.querySelectorAll('tbody details[open]').length === 1");
-    browser.wait("document.activeElement.matches('details[open] summary')");
+    browser.navigate_to(STATUS_PAGE_URL);
+    browser.press_tab_until_focused("tbody summary");
+    browser.press_keys(ENTER);
+    assert_page_refreshes_and_escapes_pod_names(&browser, &cluster);
+    browser.wait_until_true("document.querySelectorAll('tbody details[open]').length === 1");
+    browser.wait_until_true("document.activeElement.matches('details[open] summary')");
 
-    browser.tab_to("#q");
-    browser.press("late");
-    browser.wait("document.querySelectorAll('tbody tr').length === 1");
+    browser.press_tab_until_focused("#q");
+    browser.press_keys("late");
+    browser.wait_until_true("document.querySelectorAll('tbody tr').length === 1");
 
-    browser.wait("document.querySelector('#silence').hidden");
+    browser.wait_until_true("document.querySelector('#silence').hidden");
     cluster.agent("nuc01").unwrap().kill().unwrap();
-    browser.wait("document.querySelector('#silence').textContent.startsWith('No answer')");
+    browser
+        .wait_until_true("document.querySelector('#silence').textContent.startsWith('No answer')");
 }
 
-fn fits_light_and_dark_screens(machine: &NetNs) {
+fn assert_page_fits_light_desktop_and_dark_phone(namespace: &NetNs) {
     let dark = ["--force-dark-mode"];
     for (name, width, flags) in [("desktop", 1280, &[][..]), ("phone", 360, &dark)] {
-        let browser = Browser::open(machine, width, flags);
-        browser.go(PAGE);
-        browser.wait("document.querySelectorAll('.nodes li').length === 3");
-        browser.wait(&format!("innerWidth === {width}"));
-        browser.wait("document.documentElement.scrollWidth <= innerWidth");
+        let browser = Browser::open(namespace, width, flags);
+        browser.navigate_to(STATUS_PAGE_URL);
+        browser.wait_until_true("document.querySelectorAll('.nodes li').length === 3");
+        browser.wait_until_true(&format!("innerWidth === {width}"));
+        browser.wait_until_true("document.documentElement.scrollWidth <= innerWidth");
         let red = "getComputedStyle(document.body).backgroundColor.match(/\\d+/)[0]";
-        assert_eq!(browser.run(&format!("{red} < 128")), flags == dark);
-        assert_eq!(browser.complaints(), json!([]));
-        browser.screenshot(name);
+        assert_eq!(
+            browser.evaluate_script(&format!("{red} < 128")),
+            flags == dark
+        );
+        assert_eq!(browser.console_log(), json!([]));
+        browser.save_screenshot(name);
     }
 }
 
-fn renews_itself_with_names_as_text(browser: &Browser<'_>, cluster: &Cluster) {
-    let late = ServiceSpec::new("a-late-one", [192, 168, 56, 14].into(), 80, 3000);
+fn assert_page_refreshes_and_escapes_pod_names(browser: &Browser<'_>, cluster: &Cluster) {
+    let late_service = ServiceSpec::new("a-late-one", [192, 168, 56, 14].into(), 80, 3000);
     let pods = cluster.lab().topology().pods.iter();
     let mut pods: Vec<_> = pods.map(Endpoint::from).collect();
     pods[0].pod = "x<img>".to_owned();
-    cluster.manifests().endpoints(&late, pods).unwrap();
-    cluster.manifests().service(&late).unwrap();
-    browser.wait("document.querySelector('tbody').textContent.includes('x<img>')");
-    assert_eq!(browser.run("document.images.length"), 0);
+    cluster
+        .manifests()
+        .write_endpoints(&late_service, pods)
+        .unwrap();
+    cluster.manifests().write_service(&late_service).unwrap();
+    browser.wait_until_true("document.querySelector('tbody').textContent.includes('x<img>')");
+    assert_eq!(browser.evaluate_script("document.images.length"), 0);
 }

@@ -1,4 +1,4 @@
-//! The connections, and what they were promised.
+//! The simulated client connections, and the check that each keeps its backend.
 
 use std::{
     collections::BTreeMap,
@@ -11,164 +11,190 @@ use crate::{
 };
 use etherparse::PacketBuilder;
 
-/// Why the promise does not hold for a connection.
+/// The reason why a connection is not guaranteed to keep its backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Cause {
-    /// Its pod is no endpoint any more.
-    Gone,
-    /// It was silent for a whole window.
-    Silent,
+enum Exemption {
+    /// The connection's pod is no longer an endpoint.
+    BackendRemoved,
+    /// The connection sent nothing for a whole drain window.
+    IdleForDrainWindow,
 }
 
-struct Flow {
+struct Connection {
     number: u32,
-    pod: SocketAddr,
-    excused: Option<Cause>,
-    broken: bool,
+    backend: SocketAddr,
+    exemption: Option<Exemption>,
+    lost_backend: bool,
 }
 
 #[derive(Default)]
-pub(crate) struct Flows {
-    open: Vec<Flow>,
-    begun: u32,
-    packets: u64,
-    replies: u64,
-    excused: BTreeMap<Cause, (u64, u64)>,
-    kept: u64,
+pub(crate) struct Connections {
+    open_connections: Vec<Connection>,
+    opened_count: u32,
+    packets_sent: u64,
+    replies_checked: u64,
+    /// For each exemption: the number of exempt connections, and how many of them lost their
+    /// backend.
+    exempt_counts: BTreeMap<Exemption, (u64, u64)>,
+    /// The number of closed connections that were covered by the guarantee and kept their backend.
+    preserved_count: u64,
 }
 
-impl Flows {
-    /// Opens connections until there are so many.
-    pub(crate) fn open(&mut self, lan: &mut Lan, many: usize) -> Result<(), String> {
-        while self.open.len() < many {
-            let number = self.begun;
-            self.begun += 1;
-            self.packets += 1;
-            let pod = lan.deliver(&mut frame(number, true));
-            let pod = pod.map_err(|why| format!("connection {number} does not begin: {why}"))?;
-            self.open.push(Flow {
+impl Connections {
+    /// Opens new connections until `count` connections are open.
+    pub(crate) fn open_up_to(&mut self, lan: &mut Lan, count: usize) -> Result<(), String> {
+        while self.open_connections.len() < count {
+            let number = self.opened_count;
+            self.opened_count += 1;
+            self.packets_sent += 1;
+            let pod = lan.deliver_request(&mut build_request_frame(number, true));
+            let pod =
+                pod.map_err(|reason| format!("connection {number} failed to open: {reason}"))?;
+            self.open_connections.push(Connection {
                 number,
-                pod,
-                excused: None,
-                broken: false,
+                backend: pod,
+                exemption: None,
+                lost_backend: false,
             });
         }
         Ok(())
     }
 
-    /// Ends some of them, without a word.
-    pub(crate) fn close(&mut self, rng: &mut Rng, many: usize) {
-        for _ in 0..many.min(self.open.len()) {
-            let flow = self.open.swap_remove(rng.below(self.open.len()));
-            self.account(&flow);
+    /// Forgets `count` random connections without sending a FIN or RST.
+    pub(crate) fn abandon_random(&mut self, rng: &mut Rng, count: usize) {
+        for _ in 0..count.min(self.open_connections.len()) {
+            let connection = self
+                .open_connections
+                .swap_remove(rng.next_below(self.open_connections.len()));
+            self.record_outcome(&connection);
         }
     }
 
-    fn account(&mut self, flow: &Flow) {
-        match flow.excused {
-            None => self.kept += 1,
-            Some(cause) => {
-                let (all, broken) = self.excused.entry(cause).or_default();
-                *all += 1;
-                *broken += u64::from(flow.broken);
+    fn record_outcome(&mut self, connection: &Connection) {
+        match connection.exemption {
+            None => self.preserved_count += 1,
+            Some(exemption) => {
+                let (total, broken) = self.exempt_counts.entry(exemption).or_default();
+                *total += 1;
+                *broken += u64::from(connection.lost_backend);
             }
         }
     }
 
-    /// Notes whom a change excuses from the promise.
-    pub(crate) fn changed(&mut self, lan: &Lan) {
-        for flow in &mut self.open {
-            if !lan.exists(flow.pod) {
-                flow.excused.get_or_insert(Cause::Gone);
+    /// Exempts the connections whose backend is no longer an endpoint.
+    pub(crate) fn exempt_removed_backends(&mut self, lan: &Lan) {
+        for connection in &mut self.open_connections {
+            if !lan.has_endpoint(connection.backend) {
+                connection
+                    .exemption
+                    .get_or_insert(Exemption::BackendRemoved);
             }
         }
     }
 
-    /// A packet of nearly each, which must come to where the first one came. Where the window
-    /// ends thereafter, who was silent is excused.
-    pub(crate) fn send(
+    /// Sends a packet on about 95 % of the connections and checks that each reaches the same
+    /// backend as its SYN did. If the drain window ends after this round, the connections that sent
+    /// nothing become exempt.
+    pub(crate) fn send_and_check_backends(
         &mut self,
         lan: &mut Lan,
         rng: &mut Rng,
         window_ends: bool,
     ) -> Result<(), String> {
-        for flow in &mut self.open {
-            if rng.chance(20) {
+        for connection in &mut self.open_connections {
+            if rng.one_in(20) {
                 if window_ends {
-                    flow.excused.get_or_insert(Cause::Silent);
+                    connection
+                        .exemption
+                        .get_or_insert(Exemption::IdleForDrainWindow);
                 }
                 continue;
             }
-            self.packets += 1;
-            let got = lan.deliver(&mut frame(flow.number, false));
-            if got.as_ref() != Ok(&flow.pod) {
-                if flow.excused.is_none() {
-                    let (number, pod) = (flow.number, flow.pod);
-                    let known = lan.known(client(number));
+            self.packets_sent += 1;
+            let delivered_to =
+                lan.deliver_request(&mut build_request_frame(connection.number, false));
+            if delivered_to.as_ref() != Ok(&connection.backend) {
+                if connection.exemption.is_none() {
+                    let (number, pod) = (connection.number, connection.backend);
+                    let flow_entries = lan.describe_flow_entries(client_address(number));
                     return Err(format!(
-                        "connection {number} of {pod}: now {got:?}; {known}"
+                        "connection {number} moved from backend {pod} to {delivered_to:?}; {flow_entries}"
                     ));
                 }
-                flow.broken = true;
+                connection.lost_backend = true;
                 continue;
             }
-            if flow.number % 16 == 0
-                && let Some(from) = lan.answered(flow.pod, &reply(flow))
+            if connection.number % 16 == 0
+                && let Some(source) = lan
+                    .reply_source_after_egress(connection.backend, &build_reply_frame(connection))
             {
-                self.replies += 1;
-                let wanted = SocketAddr::new(VIP.into(), PORT);
-                if from != wanted && flow.excused.is_none() {
-                    return Err(format!("a reply of connection {} from {from}", flow.number));
+                self.replies_checked += 1;
+                let expected = SocketAddr::new(VIP.into(), PORT);
+                if source != expected && connection.exemption.is_none() {
+                    return Err(format!(
+                        "a reply on connection {} has source {source} instead of the VIP",
+                        connection.number
+                    ));
                 }
             }
         }
         Ok(())
     }
 
-    pub(crate) fn tell(&mut self) {
-        for flow in std::mem::take(&mut self.open) {
-            self.account(&flow);
+    pub(crate) fn print_summary(&mut self) {
+        for connection in std::mem::take(&mut self.open_connections) {
+            self.record_outcome(&connection);
         }
         let Self {
-            packets, replies, ..
+            packets_sent,
+            replies_checked,
+            ..
         } = self;
-        println!("{packets} packets, {replies} replies");
+        println!("{packets_sent} packets, {replies_checked} replies");
         println!(
-            "{} connections that the promise covers: all kept",
-            self.kept
+            "{} connections covered by the guarantee: all kept their backend",
+            self.preserved_count
         );
-        for (cause, (all, broken)) in &self.excused {
-            println!("{cause:?}: {all} connections, {broken} broken");
+        for (exemption, (total, broken)) in &self.exempt_counts {
+            println!("{exemption:?}: {total} connections, {broken} broken");
         }
     }
 }
 
-fn client(number: u32) -> (Ipv4Addr, u16) {
+fn client_address(number: u32) -> (Ipv4Addr, u16) {
     let addr = Ipv4Addr::from(0x0a40_0000 + number / 16_384);
     (addr, 1024 + (number % 16_384) as u16)
 }
 
-fn frame(number: u32, opens: bool) -> Vec<u8> {
-    let (addr, port) = client(number);
+fn build_request_frame(number: u32, is_syn: bool) -> Vec<u8> {
+    let (addr, port) = client_address(number);
     let builder = PacketBuilder::ethernet2([0; 6], [0; 6])
         .ipv4(addr.octets(), VIP.octets(), 64)
         .tcp(port, PORT, 1, 1024);
-    let builder = if opens { builder.syn() } else { builder.ack(1) };
+    let builder = if is_syn {
+        builder.syn()
+    } else {
+        builder.ack(1)
+    };
     let mut bytes = Vec::with_capacity(64);
-    builder.write(&mut bytes, &[]).expect("a vector");
+    builder
+        .write(&mut bytes, &[])
+        .expect("cannot build the frame");
     bytes
 }
 
-fn reply(flow: &Flow) -> Vec<u8> {
-    let (addr, port) = client(flow.number);
-    let std::net::IpAddr::V4(pod) = flow.pod.ip() else {
+fn build_reply_frame(connection: &Connection) -> Vec<u8> {
+    let (addr, port) = client_address(connection.number);
+    let std::net::IpAddr::V4(pod) = connection.backend.ip() else {
         return Vec::new();
     };
     let builder = PacketBuilder::ethernet2([2, 0, 0, 0, 0, 1], [2, 0, 0, 0, 9, 9])
         .ipv4(pod.octets(), addr.octets(), 64)
-        .tcp(flow.pod.port(), port, 1, 1024)
+        .tcp(connection.backend.port(), port, 1, 1024)
         .ack(1);
     let mut bytes = Vec::with_capacity(64);
-    builder.write(&mut bytes, &[]).expect("a vector");
+    builder
+        .write(&mut bytes, &[])
+        .expect("cannot build the frame");
     bytes
 }

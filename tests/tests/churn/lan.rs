@@ -1,4 +1,5 @@
-//! Two nodes with Naru, of which one has the address, and others that have a pod each.
+//! The simulated LAN: two nodes that run the datapath, one of which owns the VIP, and further nodes
+//! that only host one pod each.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,7 +10,7 @@ use std::{
 };
 
 use lb_common::{Algorithm, Hook, Mode, Protocol, maglev};
-use lb_model::{Condition, Desired, Endpoint, Service, ServiceName};
+use lb_model::{DesiredState, Endpoint, EndpointCondition, Service, ServiceName};
 use nix::{
     net::if_::if_nametoindex,
     sched::{CloneFlags, unshare},
@@ -20,42 +21,48 @@ use crate::{node::Node, rng::Rng};
 pub(crate) const VIP: Ipv4Addr = Ipv4Addr::new(192, 168, 56, 11);
 pub(crate) const PORT: u16 = 80;
 const CLIENT_MAC: [u8; 6] = [2, 0, 0, 0, 9, 9];
-/// Nodes that are not looked into, a pod on each.
-const OTHERS: u8 = 24;
-/// Pods of each of the two.
-const OWN: u8 = 4;
-static UPLINK: OnceLock<u32> = OnceLock::new();
+/// The number of nodes that host one pod each and run no datapath in this test.
+const POD_ONLY_NODES: u8 = 24;
+/// The number of pods on each of the two nodes that run the datapath.
+const PODS_PER_DATAPATH_NODE: u8 = 4;
+static UPLINK_IFINDEX: OnceLock<u32> = OnceLock::new();
 
-pub(crate) fn uplink() -> u32 {
-    *UPLINK.get().expect("a network")
+pub(crate) fn uplink_ifindex() -> u32 {
+    *UPLINK_IFINDEX
+        .get()
+        .expect("the network has not been created")
 }
 
-fn addr_of(node: &str) -> Ipv4Addr {
+fn node_address(node: &str) -> Ipv4Addr {
     let last = match node {
         "a" => 1,
         "b" => 2,
-        other => 100 + other[1..].parse::<u8>().expect("a number"),
+        pod_only_name => 100 + pod_only_name[1..].parse::<u8>().expect("a number"),
     };
     Ipv4Addr::new(192, 168, 56, last)
 }
 
-fn mac_of(node: &str) -> [u8; 6] {
-    [2, 0, 0, 0, 1, addr_of(node).octets()[3]]
+fn node_mac(node: &str) -> [u8; 6] {
+    [2, 0, 0, 0, 1, node_address(node).octets()[3]]
 }
 
-/// All nodes and their addresses.
-pub(crate) fn peers() -> impl Iterator<Item = (String, Ipv4Addr)> {
-    let others = (0..OTHERS).map(|n| format!("p{n}"));
-    let names = ["a", "b"].map(str::to_owned).into_iter().chain(others);
+/// Returns the name and address of every node.
+pub(crate) fn all_nodes() -> impl Iterator<Item = (String, Ipv4Addr)> {
+    let pod_only_nodes = (0..POD_ONLY_NODES).map(|n| format!("p{n}"));
+    let names = ["a", "b"]
+        .map(str::to_owned)
+        .into_iter()
+        .chain(pod_only_nodes);
     names.map(|name| {
-        let addr = addr_of(&name);
+        let addr = node_address(&name);
         (name, addr)
     })
 }
 
-/// A network namespace with an uplink, behind which all nodes and the clients are.
-pub(crate) fn build() {
-    unshare(CloneFlags::CLONE_NEWNET).expect("root");
+/// Moves the thread into a new network namespace with one uplink, through which all nodes and
+/// clients are reachable.
+pub(crate) fn create_network() {
+    unshare(CloneFlags::CLONE_NEWNET).expect("creating a network namespace needs root");
     for line in [
         "link set lo up",
         "link add uplink type veth peer name far",
@@ -65,116 +72,123 @@ pub(crate) fn build() {
     ] {
         naru_tests::ip(line);
     }
-    for (name, addr) in peers() {
-        let mac = mac_of(&name).map(|byte| format!("{byte:02x}")).join(":");
+    for (name, addr) in all_nodes() {
+        let mac = node_mac(&name).map(|byte| format!("{byte:02x}")).join(":");
         naru_tests::ip(&format!(
             "neigh add {addr} lladdr {mac} dev uplink nud permanent"
         ));
     }
     for name in ["all", "uplink"] {
         let path = format!("/proc/sys/net/ipv4/conf/{name}/forwarding");
-        std::fs::write(path, "1").expect("a sysctl of this namespace");
+        std::fs::write(path, "cannot enable forwarding").expect("a sysctl of this namespace");
     }
-    let index = if_nametoindex("uplink").expect("it was made");
-    UPLINK.get_or_init(|| index);
+    let index = if_nametoindex("the uplink does not exist").expect("it was made");
+    UPLINK_IFINDEX.get_or_init(|| index);
 }
 
 pub(crate) struct Lan {
     nodes: [Node; 2],
-    /// Which of them has the address.
-    owner: usize,
+    /// The index in `nodes` of the node that owns the VIP.
+    vip_owner: usize,
     endpoints: BTreeMap<SocketAddr, Endpoint>,
 }
 
 impl Lan {
     pub(crate) fn new() -> Self {
-        let node = |name| Node::new(name, addr_of(name), mac_of(name));
+        let node = |name| Node::new(name, node_address(name), node_mac(name));
         let mut lan = Self {
             nodes: [node("a"), node("b")],
-            owner: 0,
-            endpoints: pods().collect(),
+            vip_owner: 0,
+            endpoints: all_pods().collect(),
         };
-        // Some are still to come.
-        let later: Vec<SocketAddr> = pods().map(|(addr, _)| addr).step_by(4).collect();
-        lan.endpoints.retain(|addr, _| !later.contains(addr));
-        lan.apply();
-        lan.window_passes();
+        // Leave out every fourth pod, so that later changes can add endpoints.
+        let added_later: Vec<SocketAddr> = all_pods().map(|(addr, _)| addr).step_by(4).collect();
+        lan.endpoints.retain(|addr, _| !added_later.contains(addr));
+        lan.apply_desired_state();
+        lan.end_drain_window();
         lan
     }
 
-    pub(crate) fn exists(&self, pod: SocketAddr) -> bool {
+    pub(crate) fn has_endpoint(&self, pod: SocketAddr) -> bool {
         self.endpoints.contains_key(&pod)
     }
 
-    /// One or two changes, after which the address may move; gives what they are.
-    pub(crate) fn change(&mut self, rng: &mut Rng) -> String {
-        let mut what = Vec::new();
-        for _ in 0..=rng.below(2) {
-            what.push(self.change_one(rng));
+    /// Applies one or two random changes and sometimes moves the VIP afterwards. Returns a
+    /// description of the changes.
+    pub(crate) fn apply_random_changes(&mut self, rng: &mut Rng) -> String {
+        let mut changes = Vec::new();
+        for _ in 0..=rng.next_below(2) {
+            changes.push(self.make_random_change(rng));
         }
-        self.apply();
-        if rng.chance(5) {
-            what.push(self.move_address());
+        self.apply_desired_state();
+        if rng.one_in(5) {
+            changes.push(self.move_vip());
         }
-        what.join(", ")
+        changes.join(", ")
     }
 
-    fn move_address(&mut self) -> String {
-        let former = self.nodes[self.owner].addr;
-        self.owner = 1 - self.owner;
-        let owner = &mut self.nodes[self.owner];
-        owner.gains(VIP, former);
-        format!("the address moves to {}", owner.name)
+    fn move_vip(&mut self) -> String {
+        let previous_owner = self.nodes[self.vip_owner].addr;
+        self.vip_owner = 1 - self.vip_owner;
+        let owner = &mut self.nodes[self.vip_owner];
+        owner.take_over_vip(VIP, previous_owner);
+        format!("the VIP moves to {}", owner.name)
     }
 
-    /// Each node loses the other one, with what that knew.
-    pub(crate) fn part(&mut self) {
+    /// Makes both nodes forget the VIP's previous owner, as if each had lost the other node.
+    pub(crate) fn forget_previous_owners(&mut self) {
         for node in &mut self.nodes {
-            node.loses_others();
+            node.forget_previous_owners();
         }
     }
 
-    fn change_one(&mut self, rng: &mut Rng) -> String {
-        let there: Vec<SocketAddr> = self.endpoints.keys().copied().collect();
-        let any = there[rng.below(there.len())];
-        let missing: Vec<_> = pods().filter(|(addr, _)| !self.exists(*addr)).collect();
-        let (action, condition) = match rng.below(9) {
+    fn make_random_change(&mut self, rng: &mut Rng) -> String {
+        let current: Vec<SocketAddr> = self.endpoints.keys().copied().collect();
+        let chosen = current[rng.next_below(current.len())];
+        let missing: Vec<_> = all_pods()
+            .filter(|(addr, _)| !self.has_endpoint(*addr))
+            .collect();
+        let (action, condition) = match rng.next_below(9) {
             0 | 1 if !missing.is_empty() => {
-                let (addr, endpoint) = missing[rng.below(missing.len())].clone();
+                let (addr, endpoint) = missing[rng.next_below(missing.len())].clone();
                 self.endpoints.insert(addr, endpoint);
-                return format!("{addr} comes");
+                return format!("{addr} is added");
             }
-            2 if there.len() > 12 => {
-                self.endpoints.remove(&any);
-                return format!("{any} goes");
+            2 if current.len() > 12 => {
+                self.endpoints.remove(&chosen);
+                return format!("{chosen} is removed");
             }
             3 => {
-                let weight = 1 + rng.below(5) as u32;
-                self.endpoint(any).weight = weight;
-                return format!("{any} has weight {weight}");
+                let weight = 1 + rng.next_below(5) as u32;
+                self.endpoint_mut(chosen).weight = weight;
+                return format!("{chosen} has weight {weight}");
             }
             4 | 5 => {
-                let node = rng.below(2);
-                self.nodes[node].restart();
-                return format!("the agent of {} starts anew", self.nodes[node].name);
+                let node = rng.next_below(2);
+                self.nodes[node].restart_agent();
+                return format!("the agent of {} restarts", self.nodes[node].name);
             }
-            6 => ("drains", Condition::Draining),
-            7 => ("fails", Condition::Unhealthy),
-            _ => ("is well", Condition::Ready),
+            6 => ("drains", EndpointCondition::Draining),
+            7 => ("fails", EndpointCondition::Unhealthy),
+            _ => ("is ready", EndpointCondition::Ready),
         };
-        let ready = |it: &&Endpoint| it.condition == Condition::Ready;
-        if condition == Condition::Ready || self.endpoints.values().filter(ready).count() > 8 {
-            self.endpoint(any).condition = condition;
+        let is_ready = |endpoint: &&Endpoint| endpoint.condition == EndpointCondition::Ready;
+        if condition == EndpointCondition::Ready
+            || self.endpoints.values().filter(is_ready).count() > 8
+        {
+            self.endpoint_mut(chosen).condition = condition;
         }
-        format!("{any} {action}")
+        format!("{chosen} {action}")
     }
 
-    fn endpoint(&mut self, addr: SocketAddr) -> &mut Endpoint {
-        self.endpoints.get_mut(&addr).expect("one of them")
+    fn endpoint_mut(&mut self, addr: SocketAddr) -> &mut Endpoint {
+        self.endpoints
+            .get_mut(&addr)
+            .expect("not a current endpoint")
     }
 
-    fn apply(&mut self) {
-        let nodes = peers().map(|(name, addr)| {
+    fn apply_desired_state(&mut self) {
+        let nodes = all_nodes().map(|(name, addr)| {
             let node = lb_model::Node {
                 addresses: BTreeSet::from([addr.into()]),
                 ..lb_model::Node::default()
@@ -190,101 +204,114 @@ impl Lan {
             algorithm: Algorithm::Maglev,
             maglev_slots: maglev::DEFAULT_SLOTS,
             endpoints: self.endpoints.clone(),
-            elsewhere: Mode::Dsr,
+            remote_mode: Mode::Dsr,
             ..Service::default()
         };
-        let desired = Desired {
+        let desired = DesiredState {
             services: [(ServiceName("churn/web:80".to_owned()), service)].into(),
             nodes: nodes.collect(),
-            ..Desired::default()
+            ..DesiredState::default()
         };
         for node in &mut self.nodes {
-            node.apply(&desired);
+            node.apply_desired_state(&desired);
         }
     }
 
-    pub(crate) fn window_passes(&mut self) {
-        // What is timed by tenths of seconds is over then.
+    pub(crate) fn end_drain_window(&mut self) {
+        // Wait for the timers that count in tenths of a second to expire.
         sleep(Duration::from_millis(250));
         for node in &mut self.nodes {
-            node.window_passes();
+            node.end_drain_window();
         }
     }
 
-    /// The pod that a client's frame gets to by the node that has the address; or what becomes
-    /// of it instead.
-    pub(crate) fn deliver(&mut self, frame: &mut [u8]) -> Result<SocketAddr, String> {
-        frame[..6].copy_from_slice(&self.nodes[self.owner].mac);
+    /// Sends a client's frame to the VIP's owner and follows it from node to node. Returns the pod
+    /// that receives the frame, or a description of why no pod does.
+    pub(crate) fn deliver_request(&mut self, frame: &mut [u8]) -> Result<SocketAddr, String> {
+        frame[..6].copy_from_slice(&self.nodes[self.vip_owner].mac);
         frame[6..12].copy_from_slice(&CLIENT_MAC);
-        let mut at = self.owner;
+        let mut current_node = self.vip_owner;
         let mut frame = frame.to_vec();
-        // Back to where it began, back from there, and over to the pod's node.
+        // The longest path has three hops between nodes: two to previous owners of the VIP and one
+        // to the pod's node.
         for _ in 0..4 {
-            let made = self.nodes[at].run(Hook::Xdp, &frame);
-            match made.action {
+            let output = self.nodes[current_node].run_program(Hook::Xdp, &frame);
+            match output.action {
                 2 => {
-                    let ip: [u8; 4] = made.bytes[30..34].try_into().expect("four");
-                    let port = u16::from_be_bytes([made.bytes[36], made.bytes[37]]);
+                    let ip: [u8; 4] = output.bytes[30..34]
+                        .try_into()
+                        .expect("an IPv4 address has four bytes");
+                    let port = u16::from_be_bytes([output.bytes[36], output.bytes[37]]);
                     let pod = SocketAddr::new(IpAddr::from(ip), port);
                     return if ip == VIP.octets() {
-                        Err("left to the stack".to_owned())
+                        Err("passed to the stack without DNAT".to_owned())
                     } else {
                         Ok(pod)
                     };
                 }
-                3 if made.bytes[..6] == CLIENT_MAC => return Err("refused".to_owned()),
+                3 if output.bytes[..6] == CLIENT_MAC => return Err("refused".to_owned()),
                 3 => {
-                    let to = &made.bytes[..6];
-                    if let Some(next) = self.nodes.iter().position(|node| node.mac == *to) {
-                        at = next;
-                        frame = made.bytes;
+                    let dst_mac = &output.bytes[..6];
+                    if let Some(next) = self.nodes.iter().position(|node| node.mac == *dst_mac) {
+                        current_node = next;
+                        frame = output.bytes;
                         continue;
                     }
-                    let node = peers().find(|(name, _)| mac_of(name) == *to);
-                    let (name, _) = node.ok_or("sent to nobody")?;
-                    return Ok(pod_of(&name, 0));
+                    let node = all_nodes().find(|(name, _)| node_mac(name) == *dst_mac);
+                    let (name, _) = node.ok_or("sent to an unknown MAC address")?;
+                    return Ok(pod_address(&name, 0));
                 }
                 action => return Err(format!("action {action}")),
             }
         }
-        Err("it goes in circles".to_owned())
+        Err("forwarding loop".to_owned())
     }
 
-    /// What the nodes have recorded of a client's connection, for whoever looks for a fault.
-    pub(crate) fn known(&mut self, (ip, port): (Ipv4Addr, u16)) -> String {
-        let mut text = format!("{} has the address", self.nodes[self.owner].name);
+    /// Describes both nodes' flow entries for a client's connection, for use in a failure message.
+    pub(crate) fn describe_flow_entries(&mut self, (ip, port): (Ipv4Addr, u16)) -> String {
+        let mut text = format!("{} owns the VIP", self.nodes[self.vip_owner].name);
         for node in &mut self.nodes {
-            let known = node.known(ip.into(), port);
-            text += &format!("; {}: {known}", node.name);
+            let entry = node.describe_flow_entry(ip.into(), port);
+            text += &format!("; {}: {entry}", node.name);
         }
         text
     }
 
-    /// Where a local pod's packet comes from once it has left its node.
-    pub(crate) fn answered(&mut self, pod: SocketAddr, frame: &[u8]) -> Option<SocketAddr> {
-        let here = |node: &&mut Node| (0..OWN).any(|n| pod_of(node.name, n) == pod);
-        let node = self.nodes.iter_mut().find(here)?;
-        let made = node.run(Hook::TcEgress, frame);
-        let ip: [u8; 4] = made.bytes[26..30].try_into().expect("four");
-        let port = u16::from_be_bytes([made.bytes[34], made.bytes[35]]);
+    /// Runs a pod's reply through TC egress on the pod's node and returns its source address
+    /// afterwards. Returns `None` if that node runs no datapath.
+    pub(crate) fn reply_source_after_egress(
+        &mut self,
+        pod: SocketAddr,
+        frame: &[u8],
+    ) -> Option<SocketAddr> {
+        let hosts_pod = |node: &&mut Node| {
+            (0..PODS_PER_DATAPATH_NODE).any(|n| pod_address(node.name, n) == pod)
+        };
+        let node = self.nodes.iter_mut().find(hosts_pod)?;
+        let output = node.run_program(Hook::TcEgress, frame);
+        let ip: [u8; 4] = output.bytes[26..30]
+            .try_into()
+            .expect("an IPv4 address has four bytes");
+        let port = u16::from_be_bytes([output.bytes[34], output.bytes[35]]);
         Some(SocketAddr::new(IpAddr::from(ip), port))
     }
 
-    /// That most slots are settled once nothing has changed for a window or two, and most
-    /// flows are not recorded.
-    pub(crate) fn assert_lean(&mut self) -> Result<(), String> {
+    /// Checks that at least half of the slots are stateless, meaning that their flows need no flow
+    /// entries, after two drain windows without changes.
+    pub(crate) fn check_most_slots_are_stateless(&mut self) -> Result<(), String> {
         for _ in 0..2 {
-            self.window_passes();
+            self.end_drain_window();
         }
         for node in &mut self.nodes {
-            let (records, (settled, all)) = (node.flows(), node.settled());
+            let (flow_entries, (stateless, total)) =
+                (node.flow_entry_count(), node.stateless_slot_counts());
             println!(
-                "{}: {records} records, {settled} of {all} slots settled",
+                "{}: {flow_entries} flow entries, {stateless} of {total} slots stateless",
                 node.name
             );
-            if settled * 2 < all {
+            if stateless * 2 < total {
                 return Err(format!(
-                    "{}: {settled} of {all} slots are settled",
+                    "{}: only {stateless} of {total} slots are stateless",
                     node.name
                 ));
             }
@@ -293,23 +320,24 @@ impl Lan {
     }
 }
 
-fn pods() -> impl Iterator<Item = (SocketAddr, Endpoint)> {
-    let own = ["a", "b"].into_iter();
-    let own = own.flat_map(|node| (0..OWN).map(move |n| (node.to_owned(), n)));
-    let others = (0..OTHERS).map(|n| (format!("p{n}"), 0));
-    own.chain(others).map(|(node, n)| {
+fn all_pods() -> impl Iterator<Item = (SocketAddr, Endpoint)> {
+    let datapath_node_pods = ["a", "b"].into_iter();
+    let datapath_node_pods = datapath_node_pods
+        .flat_map(|node| (0..PODS_PER_DATAPATH_NODE).map(move |n| (node.to_owned(), n)));
+    let remote_pods = (0..POD_ONLY_NODES).map(|n| (format!("p{n}"), 0));
+    datapath_node_pods.chain(remote_pods).map(|(node, n)| {
         let endpoint = Endpoint {
             weight: 1,
-            condition: Condition::Ready,
+            condition: EndpointCondition::Ready,
             node: Some(node.clone()),
             name: None,
             hints: None,
         };
-        (pod_of(&node, n), endpoint)
+        (pod_address(&node, n), endpoint)
     })
 }
 
-fn pod_of(node: &str, n: u8) -> SocketAddr {
-    let ip = Ipv4Addr::new(10, 244, addr_of(node).octets()[3], 2 + n);
+fn pod_address(node: &str, n: u8) -> SocketAddr {
+    let ip = Ipv4Addr::new(10, 244, node_address(node).octets()[3], 2 + n);
     SocketAddr::new(ip.into(), 3000)
 }

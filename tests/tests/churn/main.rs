@@ -1,9 +1,9 @@
-//! Connections under churn: what many thousands of them keep while endpoints come, go,
-//! drain, fail and weigh differently, agents start anew and the address moves.
+//! Checks that thousands of connections keep their backends while endpoints are added, removed,
+//! drained, failed and reweighted, agents restart, and the VIP moves between nodes.
 //!
-//! Held against the promise alone: a connection that sends at least once in every drain window
-//! keeps its backend for as long as that exists. What the promise does not cover is counted by
-//! its cause.
+//! Only the documented guarantee is asserted: a connection that sends at least once in every drain
+//! window keeps its backend for as long as that backend exists. Connections outside the guarantee
+//! are counted by the reason for their exemption.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test")]
 
 mod flows;
@@ -16,58 +16,65 @@ use std::process::ExitCode;
 use libtest_mimic::{Arguments, Failed};
 use naru_tests::trials;
 
-use crate::{flows::Flows, lan::Lan, rng::Rng};
+use crate::{flows::Connections, lan::Lan, rng::Rng};
 
-/// Connections that are open at any time.
-const FLOWS: usize = 10_000;
-/// The same where all cases run.
-const ALL_FLOWS: usize = 100_000;
-/// Changes, each followed by a packet of nearly every connection.
+/// The number of connections that are open at the same time.
+const OPEN_CONNECTIONS: usize = 10_000;
+/// The number of simultaneously open connections under `cargo xtask test --all`.
+const FULL_RUN_OPEN_CONNECTIONS: usize = 100_000;
+/// The number of rounds. Each round makes a change and then sends a packet on almost every
+/// connection.
 const ROUNDS: usize = 12;
-/// The same where all cases run.
-const ALL_ROUNDS: usize = 24;
+/// The number of rounds under `cargo xtask test --all`.
+const FULL_RUN_ROUNDS: usize = 24;
 
 fn main() -> ExitCode {
     let arguments = Arguments::from_args();
-    let name = "no connection that the promise covers is ever sent elsewhere";
-    let trials = vec![trials::trial(name, || churn().map_err(Failed::from))];
-    trials::run(&arguments, trials)
+    let name = "active connections keep their backend while endpoints change, agents restart and the VIP moves";
+    let trials = vec![trials::timed_trial(name, || {
+        run_churn_test().map_err(Failed::from)
+    })];
+    trials::run_trials(&arguments, trials)
 }
 
-/// The seed: given by NARU_CHURN_SEED, else by the time.
-fn seed() -> u64 {
-    let given = std::env::var("NARU_CHURN_SEED").ok();
-    let given = given.map(|text| text.parse().expect("NARU_CHURN_SEED is a number"));
+/// Returns the random seed: `NARU_CHURN_SEED` if it is set, otherwise the current time.
+fn choose_seed() -> u64 {
+    let from_env = std::env::var("NARU_CHURN_SEED").ok();
+    let from_env = from_env.map(|text| text.parse().expect("NARU_CHURN_SEED is a number"));
     let time = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    given.unwrap_or_else(|| time.map_or(0, |time| time.as_nanos() as u64))
+    from_env.unwrap_or_else(|| time.map_or(0, |time| time.as_nanos() as u64))
 }
 
-fn churn() -> Result<(), String> {
-    let seed = seed();
+fn run_churn_test() -> Result<(), String> {
+    let seed = choose_seed();
     println!("NARU_CHURN_SEED={seed}");
     let mut rng = Rng::new(seed);
-    let (open, rounds) = match naru_tests::all() {
-        true => (ALL_FLOWS, ALL_ROUNDS),
-        false => (FLOWS, ROUNDS),
+    let (connection_count, rounds) = match naru_tests::runs_all_cases() {
+        true => (FULL_RUN_OPEN_CONNECTIONS, FULL_RUN_ROUNDS),
+        false => (OPEN_CONNECTIONS, ROUNDS),
     };
-    lan::build();
+    lan::create_network();
     let mut lan = Lan::new();
-    let mut flows = Flows::default();
-    flows.open(&mut lan, open)?;
+    let mut flows = Connections::default();
+    flows.open_up_to(&mut lan, connection_count)?;
     for round in 0..rounds {
-        let what = lan.change(&mut rng);
-        flows.changed(&lan);
-        // Some rounds are not the last of their window.
-        let window_ends = !rng.chance(3);
-        flows.close(&mut rng, open / 20);
-        flows.send(&mut lan, &mut rng, window_ends)?;
-        flows.open(&mut lan, open)?;
+        let changes = lan.apply_random_changes(&mut rng);
+        flows.exempt_removed_backends(&lan);
+        // About one round in three does not end the drain window, so a window can span several
+        // changes.
+        let window_ends = !rng.one_in(3);
+        flows.abandon_random(&mut rng, connection_count / 20);
+        flows.send_and_check_backends(&mut lan, &mut rng, window_ends)?;
+        flows.open_up_to(&mut lan, connection_count)?;
         if window_ends {
-            lan.window_passes();
+            lan.end_drain_window();
         }
-        println!("{round:2}: {what}{}", if window_ends { "" } else { " …" });
+        println!(
+            "{round:2}: {changes}{}",
+            if window_ends { "" } else { " …" }
+        );
     }
-    flows.tell();
-    lan.part();
-    lan.assert_lean()
+    flows.print_summary();
+    lan.forget_previous_owners();
+    lan.check_most_slots_are_stateless()
 }

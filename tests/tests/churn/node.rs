@@ -1,4 +1,4 @@
-//! A node that runs Naru: its datapath, and what its agent would do with it.
+//! A node with a loaded datapath, and the operations that its agent would perform on that datapath.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,7 +8,7 @@ use std::{
 };
 
 use lb_common::{Hook, config::DEFAULT_SNAT_PORTS};
-use lb_model::{Desired, DeviceFacts, Snat, Surroundings};
+use lb_model::{DesiredState, DeviceFacts, NodeFacts, Snat};
 use lb_node::{
     compile::{compile, image::MapImage},
     datapath::{self, Datapath, Options, TestFrame},
@@ -20,10 +20,10 @@ pub(crate) struct Node {
     pub(crate) name: &'static str,
     pub(crate) addr: Ipv4Addr,
     pub(crate) mac: [u8; 6],
-    // None for a moment, while the agent starts anew.
+    // `None` only while the agent restarts.
     datapath: Option<Datapath>,
     pub(crate) image: MapImage,
-    pins: PathBuf,
+    pin_dir: PathBuf,
 }
 
 impl Node {
@@ -35,95 +35,111 @@ impl Node {
             mac,
             datapath: None,
             image: MapImage::default(),
-            pins: pins.into(),
+            pin_dir: pins.into(),
         };
-        datapath::preflight(&node.pins).expect("a kernel that can load the program");
-        node.restart();
+        datapath::preflight(&node.pin_dir).expect("this kernel cannot load the program");
+        node.restart_agent();
         node
     }
 
-    /// As after the agent was killed.
-    pub(crate) fn restart(&mut self) {
+    /// Closes the datapath and reopens it from its pins, as an agent does after it was killed.
+    pub(crate) fn restart_agent(&mut self) {
         self.datapath = None;
         let options = Options {
-            pin_dir: self.pins.clone(),
+            pin_dir: self.pin_dir.clone(),
             max_flows: 1 << 19,
             drain_window: Duration::ZERO,
             ..Options::default()
         };
         self.datapath =
-            Some(Datapath::open(lb_object::OBJECT, options).expect("the program loads"));
+            Some(Datapath::open(lb_object::OBJECT, options).expect("cannot load the program"));
     }
 
     fn datapath(&mut self) -> &mut Datapath {
-        self.datapath.as_mut().expect("an agent")
+        self.datapath.as_mut().expect("the datapath is not open")
     }
 
-    pub(crate) fn apply(&mut self, desired: &Desired) {
-        let surroundings = self.surroundings();
-        let in_use = self.datapath().in_use();
-        self.image = compile(desired, &surroundings, &in_use).expect("a service that fits");
+    pub(crate) fn apply_desired_state(&mut self, desired: &DesiredState) {
+        let facts = self.node_facts();
+        let in_use = self.datapath().indices_in_use();
+        self.image =
+            compile(desired, &facts, &in_use).expect("the service does not fit into the maps");
         let image = self.image.clone();
-        self.datapath().apply(&image).expect("maps that take it");
+        self.datapath()
+            .apply(&image)
+            .expect("cannot write the maps");
     }
 
-    /// The address comes here from another node.
-    pub(crate) fn gains(&mut self, vip: Ipv4Addr, from: Ipv4Addr) {
-        let formers = BTreeMap::from([(vip.into(), from.into())]);
+    /// Takes over `vip` from its previous owner.
+    pub(crate) fn take_over_vip(&mut self, vip: Ipv4Addr, previous_owner: Ipv4Addr) {
+        let previous_owners = BTreeMap::from([(vip.into(), previous_owner.into())]);
         let gained = BTreeSet::from([vip.into()]);
-        let told = self.datapath().set_formers(&formers, &gained);
-        told.expect("maps that take it");
-    }
-
-    /// Nothing is known any more of where addresses come from.
-    pub(crate) fn loses_others(&mut self) {
-        let told = self
+        let result = self
             .datapath()
-            .set_formers(&BTreeMap::new(), &BTreeSet::new());
-        told.expect("maps that take it");
+            .set_previous_owners(&previous_owners, &gained);
+        result.expect("cannot write the maps");
     }
 
-    /// What passes with a drain window: windows end, the table is swept.
-    pub(crate) fn window_passes(&mut self) {
+    /// Clears the previous owner of every VIP.
+    pub(crate) fn forget_previous_owners(&mut self) {
+        let result = self
+            .datapath()
+            .set_previous_owners(&BTreeMap::new(), &BTreeSet::new());
+        result.expect("cannot write the maps");
+    }
+
+    /// Does the agent's periodic work at the end of a drain window: ends the windows of changed
+    /// slots and sweeps the flow table.
+    pub(crate) fn end_drain_window(&mut self) {
         let datapath = self.datapath();
-        datapath.settle().expect("maps that take it");
-        let swept = datapath.sweeper().expect("maps").sweep().expect("tables");
-        datapath.unrecorded(&swept.unrecorded);
+        datapath.process_timers().expect("cannot write the maps");
+        let swept = datapath
+            .create_sweeper()
+            .expect("maps")
+            .sweep()
+            .expect("tables");
+        datapath.mark_slots_stateless(&swept.drained_slots);
     }
 
-    pub(crate) fn run(&mut self, hook: Hook, frame: &[u8]) -> TestFrame {
-        let uplink = lan::uplink();
-        let made = self.datapath().test_run(hook, frame, uplink);
-        made.expect("a frame that the kernel takes")
+    pub(crate) fn run_program(&mut self, hook: Hook, frame: &[u8]) -> TestFrame {
+        let uplink = lan::uplink_ifindex();
+        let output = self.datapath().test_run(hook, frame, uplink);
+        output.expect("BPF_PROG_TEST_RUN rejected the frame")
     }
 
-    /// The slot of a client's connection, and what is recorded of it.
-    pub(crate) fn known(&mut self, ip: IpAddr, port: u16) -> String {
-        let (flows, _) = self.datapath().flows(usize::MAX).expect("a table");
-        let record = flows
+    /// Describes this node's flow entry for the connection from `ip` and `port`.
+    pub(crate) fn describe_flow_entry(&mut self, ip: IpAddr, port: u16) -> String {
+        let (flows, _) = self
+            .datapath()
+            .list_flows(usize::MAX)
+            .expect("cannot read the flow table");
+        let entry = flows
             .iter()
-            .find(|it| it.tuple.src.to_ip() == ip && it.tuple.src_port.get() == port);
-        match record {
-            None => "no record".to_owned(),
-            Some(it) => format!(
+            .find(|flow| flow.tuple.src.to_ip() == ip && flow.tuple.src_port.get() == port);
+        match entry {
+            None => "no flow entry".to_owned(),
+            Some(flow) => format!(
                 "backend {} is {:?}",
-                it.flow.backend,
-                it.backend.map(|it| it.addr)
+                flow.flow.backend,
+                flow.backend.map(|backend| backend.addr)
             ),
         }
     }
 
-    pub(crate) fn flows(&mut self) -> usize {
-        let (flows, _) = self.datapath().flows(usize::MAX).expect("a table");
+    pub(crate) fn flow_entry_count(&mut self) -> usize {
+        let (flows, _) = self
+            .datapath()
+            .list_flows(usize::MAX)
+            .expect("cannot read the flow table");
         flows.len()
     }
 
-    /// Settled slots, and all.
-    pub(crate) fn settled(&mut self) -> (usize, usize) {
-        self.datapath().settled()
+    /// Returns the number of stateless slots and the total number of slots.
+    pub(crate) fn stateless_slot_counts(&mut self) -> (usize, usize) {
+        self.datapath().count_stateless_slots()
     }
 
-    fn surroundings(&self) -> Surroundings {
+    fn node_facts(&self) -> NodeFacts {
         let uplink = DeviceFacts {
             name: "uplink".into(),
             snat_v4: Some(Snat::shared(self.addr.into(), DEFAULT_SNAT_PORTS)),
@@ -131,14 +147,14 @@ impl Node {
             xdp_redirect: true,
             ..DeviceFacts::default()
         };
-        let peers = lan::peers().filter(|(name, _)| name != self.name);
-        Surroundings {
-            node: self.name.to_owned(),
-            shared: true,
+        let peers = lan::all_nodes().filter(|(name, _)| name != self.name);
+        NodeFacts {
+            node_name: self.name.to_owned(),
+            shares_vips: true,
             host_addresses: BTreeSet::from([self.addr.into()]),
-            peers: peers.map(|(name, addr)| (name, addr.into())).collect(),
-            devices: BTreeMap::from([(lan::uplink(), uplink)]),
-            ..Surroundings::default()
+            on_link_peers: peers.map(|(name, addr)| (name, addr.into())).collect(),
+            devices: BTreeMap::from([(lan::uplink_ifindex(), uplink)]),
+            ..NodeFacts::default()
         }
     }
 }
@@ -146,8 +162,8 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         self.datapath = None;
-        if let Err(error) = datapath::detach(&self.pins) {
-            eprintln!("{}: {error}", self.pins.display());
+        if let Err(error) = datapath::detach(&self.pin_dir) {
+            eprintln!("{}: {error}", self.pin_dir.display());
         }
     }
 }

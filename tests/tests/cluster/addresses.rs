@@ -1,79 +1,84 @@
-//! Who has which address while pools change, other machines are on the LAN, and no node may announce.
+//! Tests address allocation when a pool is edited, when another host on the LAN uses a pool
+//! address, and when no node is eligible to announce.
 
 use std::{thread::sleep, time::Duration};
 
-use naru_lab::{Kube, KubeOptions};
+use naru_lab::{KubeCluster, KubeOptions};
 
-use crate::harness::{external_ip, given, kill_leader, kubectl, options, wait};
+use crate::harness::{
+    default_options, external_ip, kill_leader, kubectl, wait_for_external_ip, wait_until,
+};
 
-fn pool(kube: &Kube, name: &str, addresses: &str) {
+/// Creates or updates an IPAddressPool, then waits so that the next change gets a later timestamp.
+fn apply_pool(kube: &KubeCluster, name: &str, addresses: &str) {
     let pool = format!(
         "apiVersion: metallb.io/v1beta1\nkind: IPAddressPool\n\
          metadata: {{name: {name}, namespace: naru-system}}\nspec: {{addresses: [{addresses}]}}\n"
     );
-    kube.apply(&pool).unwrap();
-    // Objects say to the second when they changed.
+    kube.apply_yaml(&pool).unwrap();
+    // Kubernetes timestamps have a resolution of one second.
     sleep(Duration::from_millis(1100));
 }
 
-fn service(kube: &Kube, name: &str, annotation: &str) {
+fn apply_service(kube: &KubeCluster, name: &str, annotation: &str) {
     let service = format!(
         "apiVersion: v1\nkind: Service\nmetadata: {{name: {name}, annotations: {{{annotation}}}}}\n\
          spec: {{type: LoadBalancer, selector: {{app: web}}, ports: [{{port: 80}}]}}\n"
     );
-    kube.apply(&service).unwrap();
+    kube.apply_yaml(&service).unwrap();
 }
 
-/// Waits until an event of a Service says this.
-fn told(kube: &Kube, name: &str, reason: &str, what: &str) {
-    let of = format!("get events -A --field-selector involvedObject.name={name},reason={reason}");
-    wait(&format!("{reason} of {name}: {what}"), || {
-        kubectl(kube, &of).contains(what)
+/// Waits until the object `name` has an Event with this reason whose text contains `message`.
+fn wait_for_event(kube: &KubeCluster, name: &str, reason: &str, message: &str) {
+    let get_events =
+        format!("get events -A --field-selector involvedObject.name={name},reason={reason}");
+    wait_until(&format!("{reason} of {name}: {message}"), || {
+        kubectl(kube, &get_events).contains(message)
     });
 }
 
 #[test]
-fn addresses_stay_and_nobody_else_s_are_given() {
+fn allocation_survives_an_invalid_pool_edit_and_skips_addresses_of_other_hosts() {
     let options = KubeOptions {
-        controllers: 2,
-        ..options()
+        controller_replicas: 2,
+        ..default_options()
     };
-    let kube = Kube::start(options).unwrap();
+    let kube = KubeCluster::start(options).unwrap();
     let advertisement = "apiVersion: metallb.io/v1beta1\nkind: L2Advertisement\n\
                          metadata: {name: lan, namespace: naru-system}\n";
-    kube.apply(advertisement).unwrap();
+    kube.apply_yaml(advertisement).unwrap();
     kubectl(&kube, "create deployment web --image=nginx --port=80");
 
-    // An edit that was refused stays refused for whoever begins to give addresses out.
-    pool(&kube, "a", "192.168.56.11-192.168.56.12");
-    pool(&kube, "b", "192.168.56.14-192.168.56.16");
+    // A rejected pool edit must stay rejected after another controller becomes the leader.
+    apply_pool(&kube, "a", "192.168.56.11-192.168.56.12");
+    apply_pool(&kube, "b", "192.168.56.14-192.168.56.16");
     for (name, ip) in [("two", "192.168.56.14"), ("web", "192.168.56.16")] {
-        service(&kube, name, &format!("metallb.io/loadBalancerIPs: {ip}"));
-        assert_eq!(given(&kube, name), ip);
+        apply_service(&kube, name, &format!("metallb.io/loadBalancerIPs: {ip}"));
+        assert_eq!(wait_for_external_ip(&kube, name), ip);
     }
-    pool(&kube, "a", "192.168.56.11-192.168.56.14");
-    told(&kube, "a", "Invalid", "overlap");
+    apply_pool(&kube, "a", "192.168.56.11-192.168.56.14");
+    wait_for_event(&kube, "a", "Invalid", "overlap");
     kill_leader(&kube);
-    service(&kube, "new", "");
-    assert_eq!(given(&kube, "new"), "192.168.56.15");
+    apply_service(&kube, "new", "");
+    assert_eq!(wait_for_external_ip(&kube, "new"), "192.168.56.15");
     assert_eq!(external_ip(&kube, "two"), "192.168.56.14");
     assert_eq!(external_ip(&kube, "web"), "192.168.56.16");
-    let answers = || kube.lab().client().get("http://192.168.56.16/").is_ok();
-    wait("it is served", answers);
+    let is_served = || kube.lab().client().get("http://192.168.56.16/").is_ok();
+    wait_until("the Service is reachable", is_served);
 
-    // The client is at .1.
-    pool(&kube, "c", "192.168.56.1-192.168.56.2");
-    service(&kube, "other", "metallb.io/address-pool: c");
-    wait("it has the one that is free", || {
+    // The lab's client already uses 192.168.56.1.
+    apply_pool(&kube, "c", "192.168.56.1-192.168.56.2");
+    apply_service(&kube, "other", "metallb.io/address-pool: c");
+    wait_until("the Service gets the unused address", || {
         external_ip(&kube, "other") == "192.168.56.2"
     });
-    service(&kube, "asks", "metallb.io/loadBalancerIPs: 192.168.56.1");
-    told(&kube, "asks", "AllocationFailed", "hardware address");
+    apply_service(&kube, "asks", "metallb.io/loadBalancerIPs: 192.168.56.1");
+    wait_for_event(&kube, "asks", "AllocationFailed", "hardware address");
 
-    // As kubeadm labels the only node of a cluster.
+    // kubeadm sets this label on the only node of a single-node cluster.
     let label = "node.kubernetes.io/exclude-from-external-load-balancers";
     kubectl(&kube, &format!("label node --all {label}="));
-    told(&kube, "web", "announceFailed", "--ignore-exclude-lb");
+    wait_for_event(&kube, "web", "announceFailed", "--ignore-exclude-lb");
     kubectl(&kube, &format!("label node --all {label}-"));
-    wait("it is served again", answers);
+    wait_until("the Service is reachable again", is_served);
 }

@@ -1,71 +1,83 @@
-//! What the API server says is served, and what it said last while it is away.
+//! Tests that agents keep serving the last valid configuration while the API server is unreachable
+//! or an object is invalid.
 
 use std::{thread::sleep, time::Duration};
 
-use naru_lab::{Kube, ServiceSpec};
+use naru_lab::{KubeCluster, ServiceSpec};
 use serde_json::Value;
 
 use crate::harness::{
-    NODES, POOL, answering, class_room, kubectl, load, nest_server, none_failed, pods, rolled_out,
-    scale, wait, wait_answering,
+    NODES, POOL, assert_no_request_failed, deploy_nest_server, kubectl, list_pods, responding_pods,
+    scale_deployment, start_default_cluster, start_load, wait_for_responding_pods,
+    wait_for_rollout, wait_until,
 };
 
-/// What the nodes' agents have to say of their source, by `naru status`.
-fn notes(kube: &Kube) -> Vec<String> {
-    let status = NODES.map(|it| kube.agent(it).unwrap().json(&["status"]).unwrap());
+/// Returns the diagnostics about the configuration source from `naru status` on all nodes.
+fn source_diagnostics(kube: &KubeCluster) -> Vec<String> {
+    let status = NODES.map(|node| kube.agent(node).unwrap().run_cli_json(&["status"]).unwrap());
     let notes = status.iter();
-    let notes = notes.filter_map(|it| it["source"]["notes"].as_array());
+    let notes = notes.filter_map(|status| status["source"]["notes"].as_array());
     let texts = notes.flatten().filter_map(Value::as_str);
     texts.map(str::to_owned).collect()
 }
 
 #[test]
-fn what_it_said_last_is_in_force_while_it_is_away() {
-    let kube = class_room();
-    let url = nest_server(&kube, 5);
-    let requests = load(&kube, &url);
-    kube.plane().stop_server();
-    wait("the agents tell that it is away", || {
-        let away = |note: &str| note.contains("cannot be watched");
-        notes(&kube).iter().filter(|it| away(it)).count() >= NODES.len()
+fn services_keep_working_while_the_api_server_is_down() {
+    let kube = start_default_cluster();
+    let url = deploy_nest_server(&kube, 5);
+    let requests = start_load(&kube, &url);
+    kube.control_plane().stop_api_server();
+    wait_until("the agents report that the API server is down", || {
+        let is_watch_error = |note: &str| note.contains("cannot be watched");
+        source_diagnostics(&kube)
+            .iter()
+            .filter(|note| is_watch_error(note))
+            .count()
+            >= NODES.len()
     });
     sleep(Duration::from_secs(120));
-    assert_eq!(answering(&kube, &url, 20).len(), 5);
-    kube.plane().start_server().unwrap();
-    scale(&kube, "nest-server", 3);
-    // Each agent has a pause of its own before it asks again.
-    wait("nothing is to be told any more", || notes(&kube).is_empty());
-    wait("two pods go", || pods(&kube, "nest-server").len() == 3);
-    wait_answering(&kube, &url, 3);
-    none_failed("API server away", requests);
-    // Beside the load, which takes turns too, three of five pods may have answered by chance.
-    wait_answering(&kube, &url, 3);
+    assert_eq!(responding_pods(&kube, &url, 20).len(), 5);
+    kube.control_plane().start_api_server().unwrap();
+    scale_deployment(&kube, "nest-server", 3);
+    // Each agent reconnects after its own backoff.
+    wait_until("the agents report no more errors", || {
+        source_diagnostics(&kube).is_empty()
+    });
+    wait_until("two pods are deleted", || {
+        list_pods(&kube, "nest-server").len() == 3
+    });
+    wait_for_responding_pods(&kube, &url, 3);
+    assert_no_request_failed("API server down", requests);
+    // The background load shares the round-robin counter, so the previous check may have hit three
+    // of five pods by chance. Check again without the load.
+    wait_for_responding_pods(&kube, &url, 3);
 
-    // Agents that are started while it is away go on with what earlier ones left. By round robin
-    // a connection outlives two moves of its address; this is three of them.
-    kube.plane().stop_server();
+    // Agents that restart while the API server is down keep using the state of their predecessors.
+    // With round robin a connection survives two failovers of its VIP, and these restarts cause
+    // three, so the load starts afterwards.
+    kube.control_plane().stop_api_server();
     for node in NODES {
         kube.agent(node).unwrap().restart().unwrap();
     }
-    assert_eq!(answering(&kube, &url, 20).len(), 3);
-    let requests = load(&kube, &url);
-    kube.plane().start_server().unwrap();
-    scale(&kube, "nest-server", 4);
-    wait_answering(&kube, &url, 4);
-    none_failed("API server away", requests);
+    assert_eq!(responding_pods(&kube, &url, 20).len(), 3);
+    let requests = start_load(&kube, &url);
+    kube.control_plane().start_api_server().unwrap();
+    scale_deployment(&kube, "nest-server", 4);
+    wait_for_responding_pods(&kube, &url, 4);
+    assert_no_request_failed("API server down", requests);
 }
 
-/// Packets between one node and the API server are dropped, which no socket tells of; then some are,
-/// and some are not.
+/// Packets from one node to the API server are silently dropped, so no socket reports an error.
+/// Then the connectivity flaps.
 #[test]
-fn an_api_server_that_does_not_answer_or_flaps_is_asked_again() {
-    let kube = class_room();
-    let cut_off = "nuc03";
-    kubectl(&kube, &format!("cordon {cut_off}"));
-    let url = nest_server(&kube, 5);
-    let requests = load(&kube, &url);
-    let server = kube.lab().node("nuc01");
-    let nft = |rules: &str| server.feed("nft", &["-f", "-"], rules).unwrap();
+fn agent_resumes_watching_after_the_api_server_is_blackholed_or_flaps() {
+    let kube = start_default_cluster();
+    let isolated_node = "nuc03";
+    kubectl(&kube, &format!("cordon {isolated_node}"));
+    let url = deploy_nest_server(&kube, 5);
+    let requests = start_load(&kube, &url);
+    let server = kube.lab().netns("nuc01");
+    let nft = |rules: &str| server.run_with_stdin("nft", &["-f", "-"], rules).unwrap();
     let block = || {
         nft("table inet lab {
                chain input {
@@ -75,92 +87,113 @@ fn an_api_server_that_does_not_answer_or_flaps_is_asked_again() {
              }")
     };
     let unblock = || nft("delete table inet lab");
-    let backends = || {
-        let shown = kube.agent(cut_off).unwrap().json(&["backends"]).unwrap();
-        let all = shown.as_array().unwrap().iter();
-        all.filter(|it| it["service"] == "default/nest-server:80")
+    let count_backends = || {
+        let backends = kube
+            .agent(isolated_node)
+            .unwrap()
+            .run_cli_json(&["backends"])
+            .unwrap();
+        let all = backends.as_array().unwrap().iter();
+        all.filter(|backend| backend["service"] == "default/nest-server:80")
             .count()
     };
     block();
-    wait("the agent tells that it hears nothing", || {
-        let status = kube.agent(cut_off).unwrap().json(&["status"]).unwrap();
+    wait_until("the agent reports that its watch has failed", || {
+        let status = kube
+            .agent(isolated_node)
+            .unwrap()
+            .run_cli_json(&["status"])
+            .unwrap();
         let notes = status["source"]["notes"].to_string();
         notes.contains("cannot be watched")
     });
-    scale(&kube, "nest-server", 8);
-    rolled_out(&kube, "nest-server");
-    assert_eq!(backends(), 5, "what was said last is in force");
+    scale_deployment(&kube, "nest-server", 8);
+    wait_for_rollout(&kube, "nest-server");
+    assert_eq!(count_backends(), 5, "the last known endpoints stay applied");
     unblock();
-    wait("it hears of all", || backends() == 8);
+    wait_until("the agent sees the scale-up", || count_backends() == 8);
     for _ in 0..5 {
         block();
         sleep(Duration::from_secs(2));
         unblock();
         sleep(Duration::from_secs(1));
     }
-    scale(&kube, "nest-server", 5);
-    wait("it hears of fewer", || backends() == 5);
-    wait_answering(&kube, &url, 5);
-    none_failed("API server flaps", requests);
+    scale_deployment(&kube, "nest-server", 5);
+    wait_until("the agent sees the scale-down", || count_backends() == 5);
+    wait_for_responding_pods(&kube, &url, 5);
+    assert_no_request_failed("API server flaps", requests);
 }
 
 #[test]
-fn a_mistake_in_one_service_is_told_and_disturbs_neither_it_nor_others() {
-    let kube = class_room();
-    let url = nest_server(&kube, 5);
-    let requests = load(&kube, &url);
+fn invalid_service_or_pool_is_reported_and_does_not_disrupt_traffic() {
+    let kube = start_default_cluster();
+    let url = deploy_nest_server(&kube, 5);
+    let requests = start_load(&kube, &url);
     let annotate = |value: &str| {
         let line = format!("annotate --overwrite service nest-server naru.dev/algorithm={value}");
         kubectl(&kube, &line);
     };
     annotate("sideways");
-    let named = || {
-        let notes = notes(&kube);
-        let of =
-            |it: &String| it.contains("Service default/nest-server") && it.contains("sideways");
-        notes.iter().any(of)
+    let is_reported = || {
+        let notes = source_diagnostics(&kube);
+        let mentions_error = |note: &String| {
+            note.contains("Service default/nest-server") && note.contains("sideways")
+        };
+        notes.iter().any(mentions_error)
     };
-    wait("the mistake is told", named);
-    let told_of = |object: &str| {
-        let of = format!("--field-selector reason=Invalid,involvedObject.name={object}");
-        let line = format!("get events -A {of} -o jsonpath={{.items[*].message}}");
+    wait_until("the agents report the invalid annotation", is_reported);
+    let invalid_events = |object: &str| {
+        let selector = format!("--field-selector reason=Invalid,involvedObject.name={object}");
+        let line = format!("get events -A {selector} -o jsonpath={{.items[*].message}}");
         kubectl(&kube, &line)
     };
-    wait("it is told of the Service, too", || {
-        told_of("nest-server").contains("sideways")
+    wait_until("the Service has an Invalid Event", || {
+        invalid_events("nest-server").contains("sideways")
     });
-    assert_eq!(answering(&kube, &url, 20).len(), 5, "as before");
+    assert_eq!(
+        responding_pods(&kube, &url, 20).len(),
+        5,
+        "all pods still answer"
+    );
 
     let other = ServiceSpec::new("other", [192, 168, 56, 12].into(), 80, 3000);
-    let yaml = other.yaml().replace("app: other", "app: nest-server");
-    kube.apply(&yaml).unwrap();
-    wait("another Service is served", || {
+    let yaml = other.to_yaml().replace("app: other", "app: nest-server");
+    kube.apply_yaml(&yaml).unwrap();
+    wait_until("another Service is served", || {
         kube.lab().client().get(&other.url("/")).is_ok()
     });
 
     annotate("maglev");
-    wait("it is mended", || !named());
+    wait_until("the error is cleared", || !is_reported());
 
-    let stale = |is: bool| {
-        let status = |node| kube.agent(node).unwrap().json(&["status"]).unwrap();
+    let all_report_stale = |expected: bool| {
+        let status = |node| kube.agent(node).unwrap().run_cli_json(&["status"]).unwrap();
         NODES
             .map(status)
             .iter()
-            .all(|it| it["source"]["stale"] == is)
+            .all(|status| status["source"]["stale"] == expected)
     };
-    assert!(stale(false), "a Service is its author's");
-    kube.apply(&POOL.replace("192.168.56.11-192.168.56.13", "192.168.56.13-192.168.56.11"))
-        .unwrap();
-    wait(
-        "a pool with a mistake makes the configuration stale",
-        || stale(true),
+    assert!(
+        all_report_stale(false),
+        "an invalid Service does not make the configuration stale"
     );
-    wait("it is told of the pool", || {
-        told_of("nginx-ip-range").contains("192.168.56.13")
+    kube.apply_yaml(&POOL.replace("192.168.56.11-192.168.56.13", "192.168.56.13-192.168.56.11"))
+        .unwrap();
+    wait_until("an invalid pool makes the configuration stale", || {
+        all_report_stale(true)
     });
-    // By Maglev, which has no turns.
-    assert_eq!(answering(&kube, &url, 100).len(), 5, "as before");
-    kube.apply(POOL).unwrap();
-    wait("it is mended, too", || stale(false));
-    none_failed("a mistake", requests);
+    wait_until("the pool has an Invalid Event", || {
+        invalid_events("nginx-ip-range").contains("192.168.56.13")
+    });
+    // The Service now uses Maglev, not round robin, so more requests are needed to reach every pod.
+    assert_eq!(
+        responding_pods(&kube, &url, 100).len(),
+        5,
+        "all pods still answer"
+    );
+    kube.apply_yaml(POOL).unwrap();
+    wait_until("the configuration is no longer stale", || {
+        all_report_stale(false)
+    });
+    assert_no_request_failed("invalid objects", requests);
 }

@@ -1,13 +1,13 @@
-//! Addresses by BGP, as `docs/bgp.md` sets it up, with the password in a Secret.
+//! Tests BGP advertisement as configured in `docs/bgp.md`, with the session password in a Secret.
 
-use naru_lab::Kube;
+use naru_lab::KubeCluster;
 use naru_tests::Bird;
 
-use crate::harness::{NODES, external_ip, field, kubectl, scale, wait};
+use crate::harness::{NODES, external_ip, get_field, kubectl, scale_deployment, wait_until};
 
 const NAMESPACE: &str = "metallb-system";
 
-const OBJECTS: &str = "
+const BGP_MANIFESTS: &str = "
 apiVersion: v1
 kind: Secret
 metadata: {name: router, namespace: metallb-system}
@@ -35,7 +35,7 @@ metadata: {name: routed, annotations: {metallb.io/address-pool: routed}}
 spec: {type: LoadBalancer, selector: {app: web}, ports: [{port: 80}]}
 ";
 
-const BIRD: &str = "\
+const BIRD_CONFIG: &str = "\
 router id 192.168.56.1;
 protocol device {}
 protocol kernel { ipv4 { export all; }; merge paths on; }
@@ -47,11 +47,15 @@ template bgp node {
 }
 ";
 
-/// The commands of `docs/bgp.md` by which Naru may read passwords.
-pub fn allow_passwords(kube: &Kube) {
+/// Runs the commands from `docs/bgp.md` that let Naru read the Secrets with BGP passwords.
+pub fn grant_access_to_password_secrets(kube: &KubeCluster) {
     let page = include_str!("../../../docs/bgp.md").replace("\\\n", " ");
-    let commands = page.lines().filter_map(|it| it.strip_prefix("kubectl "));
-    let commands: Vec<&str> = commands.filter(|it| it.contains("create role")).collect();
+    let commands = page
+        .lines()
+        .filter_map(|line| line.strip_prefix("kubectl "));
+    let commands: Vec<&str> = commands
+        .filter(|command| command.contains("create role"))
+        .collect();
     assert_eq!(commands.len(), 2, "{commands:?}");
     kubectl(kube, &format!("create namespace {NAMESPACE}"));
     for command in commands {
@@ -59,49 +63,53 @@ pub fn allow_passwords(kube: &Kube) {
     }
 }
 
-/// The client's router learns the address of a Service from every node, and leads the client there.
-pub fn learn(kube: &Kube) {
+/// Asserts that a BIRD router on the client learns a Service's VIP from every node, that the VIP is
+/// reachable, and that Events and ServiceBGPStatus objects reflect the sessions.
+pub fn assert_router_learns_vip(kube: &KubeCluster) {
     let nodes = kube.lab().topology().nodes.iter();
-    let nodes = nodes.map(|it| {
-        let (name, address) = (&it.name, it.address);
+    let nodes = nodes.map(|node| {
+        let (name, address) = (&node.name, node.address);
         format!("protocol bgp {name} from node {{ neighbor {address} as 64512; }}\n")
     });
-    let bird = Bird::start(kube.lab(), &(BIRD.to_owned() + &nodes.collect::<String>()));
-    scale(kube, "web", 2);
-    kube.apply(OBJECTS).unwrap();
-    wait("all nodes tell the address", || {
-        let routes = bird.says("show route");
-        let from = |node: &&str| routes.contains(&format!("[{node} "));
-        routes.contains("10.99.7.1/32") && NODES.iter().all(from)
+    let bird = Bird::start(
+        kube.lab(),
+        &(BIRD_CONFIG.to_owned() + &nodes.collect::<String>()),
+    );
+    scale_deployment(kube, "web", 2);
+    kube.apply_yaml(BGP_MANIFESTS).unwrap();
+    wait_until("all nodes advertise the VIP", || {
+        let routes = bird.run_birdc("show route");
+        let has_route_from = |node: &&str| routes.contains(&format!("[{node} "));
+        routes.contains("10.99.7.1/32") && NODES.iter().all(has_route_from)
     });
     let url = format!("http://{}/", external_ip(kube, "routed"));
-    wait("a pod answers", || kube.lab().client().get(&url).is_ok());
+    wait_until("a pod answers", || kube.lab().client().get(&url).is_ok());
 
-    let events = |of: &str, reason: &str| {
-        let selector = format!("--field-selector involvedObject.name={of},reason={reason}");
+    let events = |object: &str, reason: &str| {
+        let selector = format!("--field-selector involvedObject.name={object},reason={reason}");
         kubectl(kube, &format!("get events -A {selector}"))
     };
-    wait("events tell of every node", || {
+    wait_until("every node has published its Events", || {
         let (services, routers) = (
             events("routed", "nodeAssigned"),
             events("router", "sessionUp"),
         );
-        let told = |node: &&str| {
+        let has_events = |node: &&str| {
             services.contains(&format!("from node {node:?} with protocol \"bgp\""))
                 && routers.contains(&format!("node {node:?} has a BGP session"))
         };
-        NODES.iter().all(told)
+        NODES.iter().all(has_events)
     });
-    let of = "servicebgpstatuses -n naru-system -l metallb.io/service-name=routed";
-    let peers = field(kube, of, ".items[*].status.peers[*]");
+    let statuses = "servicebgpstatuses -n naru-system -l metallb.io/service-name=routed";
+    let peers = get_field(kube, statuses, ".items[*].status.peers[*]");
     assert_eq!(peers, "router router router");
 
     drop(bird);
-    wait("events tell that the sessions are over", || {
+    wait_until("an Event reports that the sessions are down", || {
         events("router", "sessionDown").contains("has no BGP session with 192.168.56.1:179")
     });
     kubectl(kube, "delete service routed");
-    wait("nothing is told of it any more", || {
-        field(kube, of, ".items[*].status.peers[*]").is_empty()
+    wait_until("the ServiceBGPStatus objects list no peers", || {
+        get_field(kube, statuses, ".items[*].status.peers[*]").is_empty()
     });
 }

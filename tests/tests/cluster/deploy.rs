@@ -1,13 +1,13 @@
-//! What a user applies: plain YAML by Kustomize, and the Helm chart, as a real API server and real
-//! Helm take them.
+//! Tests the Kustomize manifests and the Helm chart in `deploy/` with a real API server and real
+//! Helm.
 
 use std::{collections::BTreeMap, fs, path::Path};
 
 use naru_lab::KubeOptions;
 use serde_json::Value;
 
-use self::deploy_env::{Desk, NAMESPACE};
-use crate::harness::{POOL, naru, options, wait};
+use self::deploy_env::{DeployEnv, NAMESPACE};
+use crate::harness::{POOL, default_options, naru_binary, wait_until};
 
 mod api_server;
 mod deploy_env;
@@ -16,14 +16,14 @@ mod kube_proxy;
 mod lifecycle;
 mod monitoring;
 
-/// Kinds of the Prometheus operator, with whatever is in them.
-const OPERATOR: [(&str, &str); 2] = [
+/// The Prometheus operator's resources that the chart can create, as plural name and kind.
+const PROMETHEUS_OPERATOR_KINDS: [(&str, &str); 2] = [
     ("podmonitors", "PodMonitor"),
     ("prometheusrules", "PrometheusRule"),
 ];
 
-/// Each value in another way than by default.
-const OTHER_VALUES: &str = "
+/// Helm values that override every default of the chart.
+const NON_DEFAULT_VALUES: &str = "
 image: {repository: registry.lan/naru, tag: 0.2.0, pullPolicy: Always}
 imagePullSecrets: [{name: lan}]
 replaceKubeProxy: false
@@ -51,34 +51,35 @@ controller:
   tolerations: [{key: node-role.kubernetes.io/control-plane, operator: Exists}]
 ";
 
-/// The path of something in `deploy/`.
-fn deployed(name: &str) -> String {
+/// Returns the absolute path of a file or directory in `deploy/`.
+fn deploy_path(name: &str) -> String {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     root.join("deploy").join(name).display().to_string()
 }
 
 /// Returns the options of a cluster of two nodes.
-fn two_nodes() -> KubeOptions {
-    let mut options = options();
+fn two_node_options() -> KubeOptions {
+    let mut options = default_options();
     options.topology.nodes.truncate(2);
     options
 }
 
-/// The chart and the plain YAML are of the same objects, and an API server takes both.
+/// The Helm chart and the plain manifests define the same objects, and the API server accepts both.
 #[test]
-fn helm_and_kustomize_say_the_same() {
-    let desk = Desk::new();
-    desk.helm(&["lint", "--strict"], "").unwrap();
-    desk.helm(&["lint", "--strict"], OTHER_VALUES).unwrap();
+fn helm_chart_and_kustomize_render_the_same_objects() {
+    let env = DeployEnv::new();
+    env.run_helm(&["lint", "--strict"], "").unwrap();
+    env.run_helm(&["lint", "--strict"], NON_DEFAULT_VALUES)
+        .unwrap();
 
-    let plain = desk.kustomize();
-    let chart = desk.template("");
-    let mut expected = desk.objects(&plain);
-    let mut rendered = desk.objects(&chart);
-    let single = fs::read_to_string(deployed("single/naru.yaml")).unwrap();
-    assert_eq!(desk.objects(&single), expected);
-    // Helm neither creates nor deletes the namespace. It generates the key and installs the CRDs
-    // itself.
+    let plain = env.render_kustomization();
+    let chart = env.render_chart("");
+    let mut expected = env.parse_objects(&plain);
+    let mut rendered = env.parse_objects(&chart);
+    let single = fs::read_to_string(deploy_path("single/naru.yaml")).unwrap();
+    assert_eq!(env.parse_objects(&single), expected);
+    // Helm neither creates nor deletes the namespace. The chart generates the gossip key and
+    // installs the CRDs itself.
     for name in [
         "Namespace naru-system",
         "ValidatingAdmissionPolicy naru-keep-pools",
@@ -87,41 +88,52 @@ fn helm_and_kustomize_say_the_same() {
     ] {
         assert!(expected.remove(name).is_some(), "{name}");
     }
-    expected.extend(desk.objects(&fs::read_to_string(deployed("crds.yaml")).unwrap()));
+    expected.extend(env.parse_objects(&fs::read_to_string(deploy_path("crds.yaml")).unwrap()));
     let secret = rendered.remove("Secret naru-gossip").unwrap();
     let key = secret["data"]["key"].as_str().unwrap();
-    // Twice base64, of the Secret and of the key: 32 bytes.
+    // The 32-byte key is base64-encoded twice: once as a key file, and once as Secret data.
     assert_eq!(key.len(), 60, "{key}");
     for (name, object) in &expected {
         assert_eq!(rendered.get(name), Some(object), "{name}");
     }
     let image = format!("naru.invalid/naru:{}", env!("CARGO_PKG_VERSION"));
-    assert!(chart.contains(&image), "the chart is of another version");
-    let names = |of: &BTreeMap<String, Value>| of.keys().cloned().collect::<Vec<_>>();
+    assert!(
+        chart.contains(&image),
+        "the chart's image tag differs from the crate version"
+    );
+    let names = |objects: &BTreeMap<String, Value>| objects.keys().cloned().collect::<Vec<_>>();
     assert_eq!(names(&rendered), names(&expected));
 
-    desk.apply(&fs::read_to_string(deployed("namespace.yaml")).unwrap());
-    desk.apply(&OPERATOR.map(operators).concat());
-    let other = desk.template(OTHER_VALUES);
-    for yaml in [&plain, &chart, &other] {
-        desk.dry_run(yaml).unwrap();
+    env.apply(&fs::read_to_string(deploy_path("namespace.yaml")).unwrap());
+    env.apply(
+        &PROMETHEUS_OPERATOR_KINDS
+            .map(prometheus_operator_crd)
+            .concat(),
+    );
+    let customized = env.render_chart(NON_DEFAULT_VALUES);
+    for yaml in [&plain, &chart, &customized] {
+        env.apply_dry_run(yaml).unwrap();
     }
-    let crds = |values: &str| {
-        desk.template(values)
+    let count_crds = |values: &str| {
+        env.render_chart(values)
             .matches("kind: CustomResource")
             .count()
     };
-    assert_eq!([crds("crds: true"), crds("crds: false")], [8, 0]);
+    assert_eq!(
+        [count_crds("crds: true"), count_crds("crds: false")],
+        [8, 0]
+    );
 
-    let always = desk.template("replaceKubeProxy: true");
-    assert!(always.contains("--replace-kube-proxy=true"));
+    let replacing_kube_proxy = env.render_chart("replaceKubeProxy: true");
+    assert!(replacing_kube_proxy.contains("--replace-kube-proxy=true"));
 
-    every_value_arrives(&desk, &desk.objects(&other));
-    check_reads(&desk, &[("chart", &chart), ("kustomized", &plain)]);
+    assert_helm_values_are_applied(&env, &env.parse_objects(&customized));
+    assert_naru_check_accepts(&env, &[("chart", &chart), ("kustomized", &plain)]);
 }
 
-/// The objects are of [`OTHER_VALUES`], and programs know the flags that come of them.
-fn every_value_arrives(desk: &Desk, other: &BTreeMap<String, Value>) {
+/// Asserts that the objects rendered with [`NON_DEFAULT_VALUES`] reflect those values, that `naru`
+/// accepts the resulting flags, and that the chart's schema rejects invalid values.
+fn assert_helm_values_are_applied(env: &DeployEnv, objects: &BTreeMap<String, Value>) {
     for (object, expected) in [
         (
             "DaemonSet naru-agent",
@@ -135,111 +147,121 @@ fn every_value_arrives(desk: &Desk, other: &BTreeMap<String, Value>) {
             "--load-balancer-class=naru.dev/naru --metrics=$(POD_IP):7948",
         ),
     ] {
-        let container = &other[object]["spec"]["template"]["spec"]["containers"][0];
+        let container = &objects[object]["spec"]["template"]["spec"]["containers"][0];
         assert_eq!(container["image"], "registry.lan/naru:0.2.0");
         let args = container["args"].as_array().unwrap().iter();
-        let args: Vec<&str> = args.map(|it| it.as_str().unwrap()).collect();
+        let args: Vec<&str> = args.map(|arg| arg.as_str().unwrap()).collect();
         assert!(args.join(" ").ends_with(expected), "{args:?}");
         let mut args: Vec<_> = args
             .iter()
-            .map(|it| it.replace("$(POD_IP)", "10.0.0.1"))
+            .map(|arg| arg.replace("$(POD_IP)", "10.0.0.1"))
             .collect();
         args.push("--help".to_owned());
-        desk.node()
-            .run(&naru().display().to_string(), &args)
+        env.control_plane_netns()
+            .run(&naru_binary().display().to_string(), &args)
             .unwrap();
     }
-    let agent = &other["DaemonSet naru-agent"]["spec"]["template"]["spec"];
-    let env = agent["containers"][0]["env"].to_string();
-    assert!(env.contains(r#""value":"192.168.56.101""#), "{env}");
+    let agent = &objects["DaemonSet naru-agent"]["spec"]["template"]["spec"];
+    let variables = agent["containers"][0]["env"].to_string();
+    assert!(
+        variables.contains(r#""value":"192.168.56.101""#),
+        "{variables}"
+    );
     let volumes = agent["volumes"].to_string();
     assert!(volumes.contains(r#""secretName":"mine""#), "{volumes}");
-    assert!(!other.contains_key("Secret naru-gossip"));
+    assert!(!objects.contains_key("Secret naru-gossip"));
     assert_eq!(
-        other["ConfigMap naru-dashboard"]["data"]["naru.json"],
-        fs::read_to_string(deployed("grafana/naru.json")).unwrap()
+        objects["ConfigMap naru-dashboard"]["data"]["naru.json"],
+        fs::read_to_string(deploy_path("grafana/naru.json")).unwrap()
     );
 
-    for wrong in ["crds: maybe", "interface: eth0", "agent: {args: [eth0]}"] {
-        let error = desk.helm(&["template", "naru"], wrong).unwrap_err();
+    for invalid_values in ["crds: maybe", "interface: eth0", "agent: {args: [eth0]}"] {
+        let error = env
+            .run_helm(&["template", "naru"], invalid_values)
+            .unwrap_err();
         assert!(error.to_string().contains("schema"), "{error}");
     }
 }
 
-/// `naru check` reads all of it, and says of each object that it has no use for it.
-fn check_reads(desk: &Desk, rendered: &[(&str, &str)]) {
-    let dir = desk.lab.dir().join("rendered");
+/// Asserts that `naru check` parses all deployment manifests and reports their objects as unused.
+fn assert_naru_check_accepts(env: &DeployEnv, rendered: &[(&str, &str)]) {
+    let dir = env.lab.dir().join("rendered");
     fs::create_dir(&dir).unwrap();
     for (name, yaml) in rendered {
         fs::write(dir.join(format!("{name}.yaml")), yaml).unwrap();
     }
-    for dir in [&deployed(""), &dir.display().to_string()] {
+    for dir in [&deploy_path(""), &dir.display().to_string()] {
         let check = ["check", dir.as_str()];
-        let said = desk.node().run(&naru().display().to_string(), &check);
-        let said = said.unwrap();
-        assert!(said.ends_with("valid: 0 services\n"), "{said}");
-        let notes = said.lines().filter(|it| it.starts_with("note: "));
-        assert!(notes.clone().count() > 10, "{said}");
+        let output = env
+            .control_plane_netns()
+            .run(&naru_binary().display().to_string(), &check);
+        let output = output.unwrap();
+        assert!(output.ends_with("valid: 0 services\n"), "{output}");
+        let notes = output.lines().filter(|line| line.starts_with("note: "));
+        assert!(notes.clone().count() > 10, "{output}");
         for note in notes {
             assert!(note.contains("naru does not use"), "{note}");
         }
     }
 }
 
-/// A chart that comes, is upgraded, goes and comes again takes no key and no pool with it.
+/// Installing, upgrading, uninstalling and reinstalling the chart loses neither the gossip key nor
+/// a pool.
 #[test]
-fn helm_keeps_keys_and_pools() {
-    let desk = Desk::new();
-    desk.helm(&["install", "naru", "--create-namespace"], "")
+fn helm_upgrade_and_reinstall_preserve_the_gossip_key_and_pools() {
+    let env = DeployEnv::new();
+    env.run_helm(&["install", "naru", "--create-namespace"], "")
         .unwrap();
-    let key = desk.key();
+    let key = env.gossip_key();
     assert_eq!(key.len(), 60, "{key}");
-    let pools = "crd ipaddresspools.metallb.io";
+    let pool_crd = "crd ipaddresspools.metallb.io";
     let path = r".metadata.labels.app\.kubernetes\.io/managed-by";
-    assert_eq!(desk.field(pools, path), "Helm");
-    wait("pools are served", || desk.plane.apply(POOL).is_ok());
+    assert_eq!(env.get_field(pool_crd, path), "Helm");
+    wait_until("the API server accepts pools", || {
+        env.control_plane.apply_yaml(POOL).is_ok()
+    });
 
-    let said = desk
-        .helm(&["upgrade", "naru"], "controller: {replicas: 3}")
+    let output = env
+        .run_helm(&["upgrade", "naru"], "controller: {replicas: 3}")
         .unwrap();
-    assert!(said.contains("kind: IPAddressPool"), "{said}");
-    assert_eq!(desk.key(), key);
-    let replicas = desk.field("deployment naru-controller", ".spec.replicas");
+    assert!(output.contains("kind: IPAddressPool"), "{output}");
+    assert_eq!(env.gossip_key(), key);
+    let replicas = env.get_field("deployment naru-controller", ".spec.replicas");
     assert_eq!(replicas, "3");
-    assert_eq!(desk.field(pools, path), "Helm");
+    assert_eq!(env.get_field(pool_crd, path), "Helm");
 
     let uninstall = ["helm", "uninstall", "naru", "--namespace", NAMESPACE];
-    desk.run(&uninstall, "").unwrap();
-    assert_eq!(desk.field("daemonset naru-agent", ".kind"), "");
-    let addresses = "ipaddresspool nginx-ip-range";
-    assert!(desk.field(addresses, ".spec.addresses").contains("56.11"));
+    env.run_client(&uninstall, "").unwrap();
+    assert_eq!(env.get_field("daemonset naru-agent", ".kind"), "");
+    let pool = "ipaddresspool nginx-ip-range";
+    assert!(env.get_field(pool, ".spec.addresses").contains("56.11"));
 
-    // They are its own again, and a key that somebody made is used as it is.
-    desk.apply(
+    // A reinstall adopts the CRDs again, and uses a user-created key unchanged.
+    env.apply(
         "{apiVersion: v1, kind: Secret, metadata: {name: naru-gossip, namespace: naru-system}, \
          data: {key: bWluZQ==}}",
     );
-    desk.helm(&["install", "naru"], "").unwrap();
-    assert_eq!(desk.field(pools, path), "Helm");
-    assert_eq!(desk.key(), "bWluZQ==");
-    desk.run(&uninstall, "").unwrap();
-    assert_eq!(desk.key(), "bWluZQ==");
+    env.run_helm(&["install", "naru"], "").unwrap();
+    assert_eq!(env.get_field(pool_crd, path), "Helm");
+    assert_eq!(env.gossip_key(), "bWluZQ==");
+    env.run_client(&uninstall, "").unwrap();
+    assert_eq!(env.gossip_key(), "bWluZQ==");
 
-    // Those of somebody else are let alone.
-    desk.run(&["kubectl", "delete", "-f", &deployed("crds.yaml")], "")
+    // CRDs that were installed by something else are left untouched.
+    env.run_client(&["kubectl", "delete", "-f", &deploy_path("crds.yaml")], "")
         .unwrap();
-    let only = fs::read_to_string(deployed("crds.yaml")).unwrap();
-    desk.apply(only.split("\n---\n").next().unwrap());
-    desk.helm(&["install", "naru"], "").unwrap();
-    assert_eq!(desk.field(pools, path), "");
-    let announced = "crd servicel2statuses.metallb.io";
-    assert_eq!(desk.field(announced, path), "Helm");
-    desk.helm(&["upgrade", "naru"], "").unwrap();
-    assert_eq!(desk.field(pools, ".kind"), "CustomResourceDefinition");
+    let all_crds = fs::read_to_string(deploy_path("crds.yaml")).unwrap();
+    env.apply(all_crds.split("\n---\n").next().unwrap());
+    env.run_helm(&["install", "naru"], "").unwrap();
+    assert_eq!(env.get_field(pool_crd, path), "");
+    let status_crd = "crd servicel2statuses.metallb.io";
+    assert_eq!(env.get_field(status_crd, path), "Helm");
+    env.run_helm(&["upgrade", "naru"], "").unwrap();
+    assert_eq!(env.get_field(pool_crd, ".kind"), "CustomResourceDefinition");
 }
 
-/// The definition of a kind of the Prometheus operator.
-fn operators((plural, kind): (&str, &str)) -> String {
+/// Returns a schemaless CustomResourceDefinition for a resource of the Prometheus operator.
+fn prometheus_operator_crd((plural, kind): (&str, &str)) -> String {
     format!(
         "---
 apiVersion: apiextensions.k8s.io/v1

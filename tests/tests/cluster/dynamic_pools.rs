@@ -1,9 +1,10 @@
-//! The pools of `docs/changing-addresses.md`, behind a home router.
+//! Tests the DHCP and IPv6-prefix pools of `docs/changing-addresses.md` behind a simulated home
+//! router.
 
-use naru_lab::{IpFamilies, Kube, KubeOptions, Topology};
+use naru_lab::{IpFamilies, KubeCluster, KubeOptions, Topology};
 use naru_tests::Dnsmasq;
 
-use crate::harness::{field, kill_leader, kubectl, options, wait};
+use crate::harness::{default_options, get_field, kill_leader, kubectl, wait_until};
 
 const SERVICE: &str = "
 apiVersion: v1
@@ -13,45 +14,47 @@ spec: {type: LoadBalancer, ipFamilyPolicy: RequireDualStack, selector: {app: web
 ";
 
 #[test]
-fn the_status_of_a_service_follows_prefix_and_lease() {
+fn service_status_is_updated_when_the_ipv6_prefix_or_dhcp_lease_changes() {
     let options = KubeOptions {
-        topology: Topology::nuc_without_pods().with_ip_families(IpFamilies::DualStack),
-        controllers: 2,
-        ..options()
+        topology: Topology::three_nodes_no_pods().with_ip_families(IpFamilies::DualStack),
+        controller_replicas: 2,
+        ..default_options()
     };
-    let kube = Kube::start(options).unwrap();
+    let kube = KubeCluster::start(options).unwrap();
     let router = Dnsmasq::start(kube.lab(), "192.168.56.50,192.168.56.50");
-    router.renumber(1);
+    router.switch_ipv6_prefix(1);
     let page = include_str!("../../../docs/changing-addresses.md");
-    let pool = page.split("```").find_map(|it| it.strip_prefix("yaml"));
-    kube.apply(pool.unwrap()).unwrap();
+    let pool = page
+        .split("```")
+        .find_map(|block| block.strip_prefix("yaml"));
+    kube.apply_yaml(pool.unwrap()).unwrap();
     kubectl(&kube, "create deployment web --image=nginx --port=80");
-    kube.apply(SERVICE).unwrap();
-    let answers = |host: &str| {
+    kube.apply_yaml(SERVICE).unwrap();
+    let wait_reachable = |host: &str| {
         let url = format!("http://{host}/");
-        wait(&url, || kube.lab().client().get(&url).is_ok());
+        wait_until(&url, || kube.lab().client().get(&url).is_ok());
     };
-    let has = |v4: &str, v6: &str| {
+    let wait_for_addresses = |v4: &str, v6: &str| {
         let expected = format!("{v4} {v6}");
-        wait(&expected, || {
-            field(&kube, "service web", ".status.loadBalancer.ingress[*].ip") == expected
+        wait_until(&expected, || {
+            get_field(&kube, "service web", ".status.loadBalancer.ingress[*].ip") == expected
         });
-        answers(v4);
-        answers(&format!("[{v6}]"));
+        wait_reachable(v4);
+        wait_reachable(&format!("[{v6}]"));
     };
-    has("192.168.56.50", "2001:db8:1::100");
+    wait_for_addresses("192.168.56.50", "2001:db8:1::100");
 
     kill_leader(&kube);
-    router.renumber(2);
-    has("192.168.56.50", "2001:db8:2::100");
-    answers("[2001:db8:1::100]");
+    router.switch_ipv6_prefix(2);
+    wait_for_addresses("192.168.56.50", "2001:db8:2::100");
+    wait_reachable("[2001:db8:1::100]");
 
     drop(router);
     let router = Dnsmasq::start(kube.lab(), "192.168.56.60,192.168.56.60");
-    has("192.168.56.60", "2001:db8:2::100");
-    assert!(router.lease("home-default-web").is_some());
+    wait_for_addresses("192.168.56.60", "2001:db8:2::100");
+    assert!(router.leased_address("home-default-web").is_some());
     kubectl(&kube, "delete service web");
-    wait("it is released", || {
-        router.lease("home-default-web").is_none()
+    wait_until("the DHCP lease is released", || {
+        router.leased_address("home-default-web").is_none()
     });
 }

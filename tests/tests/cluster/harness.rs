@@ -1,21 +1,22 @@
-//! A cluster of the lab with Naru in it, and how to ask it.
+//! Helpers that start a lab cluster with Naru installed, query it, and send traffic to it.
 
 use std::{collections::BTreeSet, fs::File, io::Write, path::PathBuf, time::Duration};
 
-use naru_lab::{Kube, KubeOptions, Load, LoadOptions, until};
-pub use naru_tests::naru;
+use naru_lab::{KubeCluster, KubeOptions, LoadGenerator, LoadOptions, retry_until_ok};
+pub use naru_tests::naru_binary;
 
-/// How long anything may take that is waited for: an API server that comes back is asked again
-/// within a minute.
-pub const PATIENCE: Duration = Duration::from_secs(120);
+/// The timeout of every wait. It allows for agents taking up to a minute to reconnect to a
+/// restarted API server.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The class room's nodes.
+/// The node names of the default cluster.
 pub const NODES: [&str; 3] = ["nuc01", "nuc02", "nuc03"];
 
-/// Where agents serve metrics that do, on each node.
-const METRICS: &str = "127.0.0.1:7948";
+/// The node-local address at which agents serve metrics, if metrics are enabled.
+const METRICS_ADDRESS: &str = "127.0.0.1:7948";
 
-/// The class room's pool, which the tutorials give to MetalLB.
+/// The default IPAddressPool and L2Advertisement, with the addresses that the tutorials configure
+/// for MetalLB.
 pub const POOL: &str = "
 apiVersion: metallb.io/v1beta1
 kind: IPAddressPool
@@ -28,198 +29,210 @@ metadata: {name: nginx-ip-range, namespace: naru-system}
 spec: {ipAddressPools: [nginx-ip-range]}
 ";
 
-/// How the class room is built.
-pub fn options() -> KubeOptions {
-    KubeOptions::new(naru(), image(), control_plane())
+/// Returns the options of the default three-node cluster.
+pub fn default_options() -> KubeOptions {
+    KubeOptions::new(naru_binary(), image_archive(), control_plane_dir())
 }
 
-/// The class room with its pool.
-pub fn class_room() -> Kube {
-    start(options())
+/// Starts the default three-node cluster and applies the default pool.
+pub fn start_default_cluster() -> KubeCluster {
+    start_cluster(default_options())
 }
 
-/// The same, with agents that serve metrics on their nodes.
-pub fn measured() -> Kube {
-    start(KubeOptions {
-        args: vec!["--metrics".to_owned(), METRICS.to_owned()],
-        ..options()
+/// Starts the default cluster and pool, with agents that serve metrics on each node's loopback
+/// address.
+pub fn start_cluster_with_metrics() -> KubeCluster {
+    start_cluster(KubeOptions {
+        agent_args: vec!["--metrics".to_owned(), METRICS_ADDRESS.to_owned()],
+        ..default_options()
     })
 }
 
-/// What the agent of a node tells then.
-pub fn metrics(kube: &Kube, node: &str) -> String {
-    let curl = format!("curl -sS --max-time 5 http://{METRICS}/metrics");
-    kube.shell(node, &curl).unwrap()
+/// Fetches the Prometheus metrics page of a node's agent.
+pub fn scrape_metrics(kube: &KubeCluster, node: &str) -> String {
+    let curl = format!("curl -sS --max-time 5 http://{METRICS_ADDRESS}/metrics");
+    kube.run_on_node(node, &curl).unwrap()
 }
 
-/// The value of a metric, of the line that has this in it.
+/// Returns the value of the first sample of metric `name` whose line contains `label`.
 #[track_caller]
-pub fn value(page: &str, name: &str, label: &str) -> f64 {
-    let mut lines = page.lines().filter(|it| it.starts_with(name));
-    let line = lines.find(|it| it.contains(label));
+pub fn metric_value(page: &str, name: &str, label: &str) -> f64 {
+    let mut lines = page.lines().filter(|line| line.starts_with(name));
+    let line = lines.find(|line| line.contains(label));
     let line = line.unwrap_or_else(|| panic!("no {name} of {label}"));
     line.rsplit(' ').next().unwrap().parse().unwrap()
 }
 
-pub fn start(options: KubeOptions) -> Kube {
-    let kube = Kube::start(options).unwrap();
-    kube.apply(POOL).unwrap();
+/// Starts a cluster and applies the default pool.
+pub fn start_cluster(options: KubeOptions) -> KubeCluster {
+    let kube = KubeCluster::start(options).unwrap();
+    kube.apply_yaml(POOL).unwrap();
     kube
 }
 
-/// What `kubectl` prints to these words, which has to succeed.
+/// Runs `kubectl` with space-separated arguments and returns its output. Panics if it fails.
 #[track_caller]
-pub fn kubectl(kube: &Kube, words: &str) -> String {
-    kube.kubectl(words).unwrap()
+pub fn kubectl(kube: &KubeCluster, args: &str) -> String {
+    kube.kubectl(args).unwrap()
 }
 
-pub fn scale(kube: &Kube, app: &str, replicas: usize) {
+pub fn scale_deployment(kube: &KubeCluster, app: &str, replicas: usize) {
     kubectl(
         kube,
         &format!("scale deployment {app} --replicas={replicas}"),
     );
 }
 
-/// Waits until a Deployment is as it is to be.
-pub fn rolled_out(kube: &Kube, app: &str) {
+/// Waits until the rollout of a Deployment is complete.
+pub fn wait_for_rollout(kube: &KubeCluster, app: &str) {
     kubectl(
         kube,
         &format!("rollout status deployment {app} --timeout=100s"),
     );
 }
 
-/// A Deployment, and a Service of type LoadBalancer for it; gives the Service's address.
-pub fn expose(kube: &Kube, app: &str, create: &str, expose: &str) -> String {
-    kubectl(kube, &format!("create deployment {app} {create}"));
-    let expose = format!("expose deployment {app} --type=LoadBalancer {expose}");
-    kubectl(kube, &expose);
-    given(kube, app)
+/// Creates a Deployment and a LoadBalancer Service for it. Returns the Service's external IP.
+pub fn deploy_and_expose(
+    kube: &KubeCluster,
+    app: &str,
+    create_flags: &str,
+    expose_flags: &str,
+) -> String {
+    kubectl(kube, &format!("create deployment {app} {create_flags}"));
+    let command = format!("expose deployment {app} --type=LoadBalancer {expose_flags}");
+    kubectl(kube, &command);
+    wait_for_external_ip(kube, app)
 }
 
-/// The tutorial's Deployment behind an address, once all of its pods answer there.
-pub fn nest_server(kube: &Kube, replicas: usize) -> String {
+/// Deploys and exposes the tutorials' `nest-server`, and waits until all its pods answer. Returns
+/// the Service's URL.
+pub fn deploy_nest_server(kube: &KubeCluster, replicas: usize) -> String {
     let create = format!("--image=nest-server --replicas={replicas} --port=3000");
-    let ip = expose(kube, "nest-server", &create, "--port=80 --target-port=3000");
+    let ip = deploy_and_expose(kube, "nest-server", &create, "--port=80 --target-port=3000");
     let url = format!("http://{ip}/");
-    wait_answering(kube, &url, replicas);
+    wait_for_responding_pods(kube, &url, replicas);
     url
 }
 
-/// What `kubectl` prints of one field.
-pub fn field(kube: &Kube, object: &str, path: &str) -> String {
+/// Returns the field of a Kubernetes object at the JSONPath `path`, as `kubectl get` prints it.
+pub fn get_field(kube: &KubeCluster, object: &str, path: &str) -> String {
     kubectl(kube, &format!("get {object} -o jsonpath={{{path}}}"))
 }
 
-pub fn external_ip(kube: &Kube, service: &str) -> String {
-    let of = format!("service {service}");
-    field(kube, &of, ".status.loadBalancer.ingress[0].ip")
+pub fn external_ip(kube: &KubeCluster, service: &str) -> String {
+    let object = format!("service {service}");
+    get_field(kube, &object, ".status.loadBalancer.ingress[0].ip")
 }
 
-/// The controller that works, of several.
-pub fn leader(kube: &Kube) -> String {
+/// Returns the pod name of the controller that holds the leader Lease.
+pub fn controller_leader(kube: &KubeCluster) -> String {
     let lease = "lease naru-controller -n naru-system";
-    field(kube, lease, ".spec.holderIdentity")
+    get_field(kube, lease, ".spec.holderIdentity")
 }
 
-/// Ends it at once; gives which one it was.
-pub fn kill_leader(kube: &Kube) -> String {
-    let leader = leader(kube);
+/// Force-deletes the pod of the leading controller. Returns the pod's name.
+pub fn kill_leader(kube: &KubeCluster) -> String {
+    let leader = controller_leader(kube);
     let delete = format!("delete pod {leader} -n naru-system --grace-period=0 --force");
     kubectl(kube, &delete);
     leader
 }
 
-/// Waits for a Service's address.
-pub fn given(kube: &Kube, service: &str) -> String {
-    wait("it has an address", || {
+/// Waits until a Service has an external IP, and returns that IP.
+pub fn wait_for_external_ip(kube: &KubeCluster, service: &str) -> String {
+    wait_until("the Service has an external IP", || {
         !external_ip(kube, service).is_empty()
     });
     external_ip(kube, service)
 }
 
-/// Requests that go on until they are stopped, each on a connection of its own.
-pub fn load(kube: &Kube, url: &str) -> Load {
+/// Starts background HTTP requests, each on a new connection, that run until they are stopped.
+pub fn start_load(kube: &KubeCluster, url: &str) -> LoadGenerator {
     let options = LoadOptions {
         connections: 2,
-        limit: Duration::from_secs(300),
+        max_duration: Duration::from_secs(300),
         ..LoadOptions::default()
     };
-    kube.lab().client().load(url, options)
+    kube.lab().client().start_load(url, options)
 }
 
-/// The pods that answer so many requests.
-pub fn answering(kube: &Kube, url: &str, count: usize) -> BTreeSet<String> {
-    let answers = kube.lab().client().many(url, count).unwrap();
-    let pods = answers.into_iter().filter_map(|it| Some(it.ok()?.pod));
+/// Sends `count` requests to `url` and returns the names of the pods that answered.
+pub fn responding_pods(kube: &KubeCluster, url: &str, count: usize) -> BTreeSet<String> {
+    let answers = kube.lab().client().get_many(url, count).unwrap();
+    let pods = answers
+        .into_iter()
+        .filter_map(|response| Some(response.ok()?.pod));
     pods.collect()
 }
 
-/// Waits until so many pods answer, and no other ones.
-pub fn wait_answering(kube: &Kube, url: &str, count: usize) {
-    let what = format!("{count} pods answer at {url}");
-    wait(&what, || answering(kube, url, 4 * count).len() == count);
+/// Waits until exactly `count` distinct pods answer at `url`.
+pub fn wait_for_responding_pods(kube: &KubeCluster, url: &str, count: usize) {
+    let description = format!("{count} pods answer at {url}");
+    wait_until(&description, || {
+        responding_pods(kube, url, 4 * count).len() == count
+    });
 }
 
-/// The pods of an app that are not about to go, each with its node.
-pub fn pods(kube: &Kube, app: &str) -> Vec<(String, String)> {
-    let line = format!(
+/// Returns the pod name and node name of each pod of `app` that is not terminating.
+pub fn list_pods(kube: &KubeCluster, app: &str) -> Vec<(String, String)> {
+    let command = format!(
         "get pods -l app={app} -o jsonpath={{range.items[*]}}{{.metadata.name}},{{.spec.nodeName}},\
          {{.metadata.deletionTimestamp}};{{end}}"
     );
-    let listed = kubectl(kube, &line);
-    let listed = listed.split(';').filter(|it| !it.is_empty());
-    let fields = listed.map(|it| it.split(',').collect::<Vec<_>>());
-    let there = fields.filter(|it| it[2].is_empty());
-    there
-        .map(|it| (it[0].to_owned(), it[1].to_owned()))
+    let listed = kubectl(kube, &command);
+    let listed = listed.split(';').filter(|entry| !entry.is_empty());
+    let fields = listed.map(|entry| entry.split(',').collect::<Vec<_>>());
+    let live = fields.filter(|columns| columns[2].is_empty());
+    live.map(|columns| (columns[0].to_owned(), columns[1].to_owned()))
         .collect()
 }
 
-/// Stops requests of which none may have failed, and some must have been answered; they count for
-/// a walkthrough.
+/// Stops the load, and asserts that no request failed and at least one succeeded. Adds the request
+/// counts to the run's summary under the name `walkthrough`.
 #[track_caller]
-pub fn none_failed(walkthrough: &str, load: Load) {
+pub fn assert_no_request_failed(walkthrough: &str, load: LoadGenerator) {
     let tally = load.stop().unwrap();
-    report(walkthrough, tally.ok + tally.failed, tally.failed);
+    report_request_counts(walkthrough, tally.succeeded + tally.failed, tally.failed);
     assert_eq!(tally.failed, 0, "{:?}", tally.failures);
-    assert!(tally.ok > 0, "no request was answered");
+    assert!(tally.succeeded > 0, "no request was answered");
 }
 
-/// Counts requests for a walkthrough, in the file that `NARU_WALKTHROUGHS` names.
-pub fn report(walkthrough: &str, sent: u64, failed: u64) {
+/// Prints the request counts of a walkthrough, and appends them to the summary file named by
+/// `NARU_WALKTHROUGHS`.
+pub fn report_request_counts(walkthrough: &str, sent: u64, failed: u64) {
     let line = format!("{walkthrough} {sent} {failed}");
     println!("{line}");
-    tell(&line);
+    append_to_summary(&line);
 }
 
-/// Tells a figure, in the same file.
-pub fn figure(what: &str) {
-    println!("{what}");
-    tell(&format!("figure {what}"));
+/// Prints a measurement, and appends it to the summary file named by `NARU_WALKTHROUGHS`.
+pub fn report_measurement(text: &str) {
+    println!("{text}");
+    append_to_summary(&format!("figure {text}"));
 }
 
-fn tell(line: &str) {
+fn append_to_summary(line: &str) {
     if let Some(file) = std::env::var_os("NARU_WALKTHROUGHS") {
         let file = File::options().create(true).append(true).open(file);
         writeln!(file.unwrap(), "{line}").unwrap();
     }
 }
 
-/// The archive of Naru's image.
-pub fn image() -> PathBuf {
+/// Returns the path of the archive of Naru's container image.
+pub fn image_archive() -> PathBuf {
     let archive = std::env::var_os("NARU_IMAGE").map(PathBuf::from);
     archive.expect("NARU_IMAGE names no archive: `cargo xtask test cluster`")
 }
 
-/// The directory with the programs of a control plane.
-pub fn control_plane() -> PathBuf {
-    let program = std::env::var_os("NARU_CONTROLPLANE").map(PathBuf::from);
-    program.expect("NARU_CONTROLPLANE names no directory: `cargo xtask test cluster`")
+/// Returns the directory with the Kubernetes control plane binaries.
+pub fn control_plane_dir() -> PathBuf {
+    let dir = std::env::var_os("NARU_CONTROLPLANE").map(PathBuf::from);
+    dir.expect("NARU_CONTROLPLANE names no directory: `cargo xtask test cluster`")
 }
 
-/// Waits until something is so.
+/// Polls until `condition` is true. Panics with `description` on timeout.
 #[track_caller]
-pub fn wait(what: &str, mut so: impl FnMut() -> bool) {
-    let waited = until(PATIENCE, || so().then_some(()).ok_or(()));
-    assert!(waited.is_ok(), "not within {PATIENCE:?}: {what}");
+pub fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
+    let waited = retry_until_ok(WAIT_TIMEOUT, || condition().then_some(()).ok_or(()));
+    assert!(waited.is_ok(), "not within {WAIT_TIMEOUT:?}: {description}");
 }

@@ -1,14 +1,17 @@
-//! What nodes tell those before them: load balancers that ask which node has pods of a Service, and
-//! routers.
+//! Tests how nodes signal to upstream devices: `healthCheckNodePort` for external load balancers,
+//! and BGP for routers.
 
 use std::collections::BTreeSet;
 
-use naru_lab::Kube;
+use naru_lab::KubeCluster;
 use serde_json::Value;
 
 use crate::{
     bgp,
-    harness::{class_room, field, given, kubectl, pods, scale, wait},
+    harness::{
+        get_field, kubectl, list_pods, scale_deployment, start_default_cluster,
+        wait_for_external_ip, wait_until,
+    },
 };
 
 const SERVICE: &str = "
@@ -23,62 +26,63 @@ spec:
 ";
 
 #[test]
-fn nodes_with_pods_of_their_own_say_so_at_the_health_check_node_port() {
-    let kube = class_room();
-    bgp::allow_passwords(&kube);
+fn health_check_node_port_returns_200_only_on_nodes_with_local_endpoints() {
+    let kube = start_default_cluster();
+    bgp::grant_access_to_password_secrets(&kube);
     kubectl(
         &kube,
         "create deployment web --image=nginx --replicas=1 --port=80",
     );
-    kube.apply(SERVICE).unwrap();
-    given(&kube, "web");
-    let port = field(&kube, "service web", ".spec.healthCheckNodePort");
+    kube.apply_yaml(SERVICE).unwrap();
+    wait_for_external_ip(&kube, "web");
+    let port = get_field(&kube, "service web", ".spec.healthCheckNodePort");
     for replicas in [1, 3, 2] {
         kubectl(
             &kube,
             &format!("scale deployment web --replicas={replicas}"),
         );
-        wait("those with pods say so, and all others that not", || {
-            let pods = pods(&kube, "web");
-            let theirs: BTreeSet<_> = pods.iter().map(|it| it.1.clone()).collect();
-            pods.len() == replicas && said(&kube, &port) == (theirs, 3)
+        wait_until("exactly the nodes with pods report local endpoints", || {
+            let pods = list_pods(&kube, "web");
+            let nodes_with_pods: BTreeSet<_> = pods.iter().map(|pod| pod.1.clone()).collect();
+            pods.len() == replicas && query_health_ports(&kube, &port) == (nodes_with_pods, 3)
         });
     }
-    scale(&kube, "web", 0);
-    wait("nobody has any", || {
-        said(&kube, &port) == (BTreeSet::new(), 3)
+    scale_deployment(&kube, "web", 0);
+    wait_until("no node reports local endpoints", || {
+        query_health_ports(&kube, &port) == (BTreeSet::new(), 3)
     });
 
     let patch = r#"patch service web -p {"spec":{"externalTrafficPolicy":"Cluster"}}"#;
     kubectl(&kube, patch);
-    wait("nobody listens there any more", || {
-        said(&kube, &port) == (BTreeSet::new(), 0)
+    wait_until("the health check port is closed on all nodes", || {
+        query_health_ports(&kube, &port) == (BTreeSet::new(), 0)
     });
 
-    bgp::learn(&kube);
+    bgp::assert_router_learns_vip(&kube);
 }
 
-/// The nodes that have pods by what they say, and how many nodes say anything.
-fn said(kube: &Kube, port: &str) -> (BTreeSet<String>, usize) {
-    let mut have = BTreeSet::new();
-    let mut say = 0;
+/// Queries the `healthCheckNodePort` of every node. Returns the nodes that report local endpoints,
+/// and the number of nodes that responded.
+fn query_health_ports(kube: &KubeCluster, port: &str) -> (BTreeSet<String>, usize) {
+    let mut with_endpoints = BTreeSet::new();
+    let mut responding = 0;
     for node in &kube.lab().topology().nodes {
         let curl = "curl -sS --max-time 5 -w '%{http_code}'";
-        let line = format!("{curl} http://{}:{port}/healthz", node.address);
-        // Where nothing listens curl fails.
-        let Ok(text) = kube.lab().node("client").sh(&line) else {
+        let command = format!("{curl} http://{}:{port}/healthz", node.address);
+        // curl fails if the port is closed.
+        let Ok(text) = kube.lab().netns("client").run_shell(&command) else {
             continue;
         };
         let (body, code) = text.trim().rsplit_once('\n').unwrap();
         let body: Value = serde_json::from_str(body).unwrap();
         assert_eq!(body["service"]["namespace"], "default");
         assert_eq!(body["service"]["name"], "web");
-        let some = body["localEndpoints"].as_u64().unwrap() > 0;
-        assert_eq!(code, if some { "200" } else { "503" }, "{body}");
-        say += 1;
-        if some {
-            have.insert(node.name.clone());
+        let has_endpoints = body["localEndpoints"].as_u64().unwrap() > 0;
+        assert_eq!(code, if has_endpoints { "200" } else { "503" }, "{body}");
+        responding += 1;
+        if has_endpoints {
+            with_endpoints.insert(node.name.clone());
         }
     }
-    (have, say)
+    (with_endpoints, responding)
 }

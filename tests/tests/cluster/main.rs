@@ -1,8 +1,9 @@
-//! The tier `cluster`: Naru as users deploy it in a real cluster, judged from outside.
+//! The `cluster` test tier: black-box tests of Naru, deployed in a real Kubernetes cluster the way
+//! users deploy it.
 //!
-//! `NARU_CONTROLPLANE` names the directory with a cluster's programs, `NARU_IMAGE` the archive of
-//! Naru's image, and `NARU_BIN` the command `naru`; without the latter the one beside the test program
-//! is used.
+//! `NARU_CONTROLPLANE` is the directory with the Kubernetes binaries, `NARU_IMAGE` is the archive
+//! of Naru's container image, and `NARU_BIN` is the `naru` binary. `NARU_BIN` defaults to the
+//! binary next to the test program.
 #![allow(
     clippy::expect_used,
     clippy::panic,

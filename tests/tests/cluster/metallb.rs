@@ -1,5 +1,5 @@
-//! The move from MetalLB to Naru and back, by the commands of docs/metallb.md, with MetalLB's own
-//! manifest, speaker and controller.
+//! Tests migration from MetalLB to Naru and back, using the commands of docs/metallb.md and
+//! MetalLB's real manifest, speaker and controller.
 
 use std::{
     net::{IpAddr, SocketAddr, TcpStream},
@@ -8,10 +8,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-use naru_lab::{Arping, Background, IpFamilies, Kube, KubeOptions, KubeProxy, Topology, UPLINK};
+use naru_lab::{
+    ArpProber, BackgroundTask, IpFamilies, KubeCluster, KubeOptions, KubeProxyMode, Topology,
+    UPLINK,
+};
 use serde_json::json;
 
-use crate::harness::{NODES, field, figure, given, kubectl, options, rolled_out, wait};
+use crate::harness::{
+    NODES, default_options, get_field, kubectl, report_measurement, wait_for_external_ip,
+    wait_for_rollout, wait_until,
+};
 
 const POOLS: &str = "
 apiVersion: metallb.io/v1beta1
@@ -23,54 +29,55 @@ apiVersion: metallb.io/v1beta1
 kind: L2Advertisement
 metadata: {name: lan, namespace: metallb-system}
 ";
-/// The address of the dual-stack Service by which both elect its node.
-const DUAL_STACK: [&str; 2] = ["192.168.56.20", "fd00::c0a8:3814"];
+/// The addresses of the dual-stack Service. MetalLB and Naru both elect the announcing node by the
+/// first address.
+const DUAL_STACK_VIPS: [&str; 2] = ["192.168.56.20", "fd00::c0a8:3814"];
 
-const PERIOD: Duration = Duration::from_millis(50);
-const LONGEST_SILENCE: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_OUTAGE: Duration = Duration::from_secs(1);
 
-fn create_service(kube: &Kube, name: &str, annotations: &str, spec: &str) {
+fn create_service(kube: &KubeCluster, name: &str, annotations: &str, spec: &str) {
     let service = format!(
         "apiVersion: v1\nkind: Service\nmetadata: {{name: {name}, annotations: {{{annotations}}}}}\n\
          spec: {{type: LoadBalancer, ports: [{{port: 80, targetPort: 3000}}], {spec}}}\n"
     );
-    kube.apply(&service).unwrap();
+    kube.apply_yaml(&service).unwrap();
 }
 
-fn ranking(ip: IpAddr) -> Vec<String> {
-    let ranking = naru::election::ranking(ip, NODES.map(String::from));
+fn nodes_in_election_order(ip: IpAddr) -> Vec<String> {
+    let ranking = naru::election::rank_by_hash(ip, NODES.map(String::from));
     ranking.map(|(node, _)| node).collect()
 }
 
-/// Applies MetalLB's manifest, and waits until it runs. No speaker runs on the node `without`, as on a
-/// node with a taint, so MetalLB and Naru elect different nodes for some addresses.
-fn start_metallb(kube: &Kube, without: &str) {
+/// Applies MetalLB's manifest and waits for the rollout. No speaker runs on `excluded_node`, as if
+/// that node were tainted, so MetalLB and Naru elect different nodes for some addresses.
+fn start_metallb(kube: &KubeCluster, excluded_node: &str) {
     let dir = std::env::var_os("NARU_METALLB").map(PathBuf::from);
     let dir = dir.expect("NARU_METALLB names no directory: `cargo xtask test cluster`");
     kubectl(
         kube,
         &format!("apply -f {}", dir.join("metallb-native.yaml").display()),
     );
-    let elsewhere =
-        json!({ "key": "kubernetes.io/hostname", "operator": "NotIn", "values": [without] });
+    let not_on_excluded_node =
+        json!({ "key": "kubernetes.io/hostname", "operator": "NotIn", "values": [excluded_node] });
     let patch = json!({ "spec": { "template": { "spec": { "affinity": { "nodeAffinity": {
         "requiredDuringSchedulingIgnoredDuringExecution": {
-            "nodeSelectorTerms": [{ "matchExpressions": [elsewhere] }],
+            "nodeSelectorTerms": [{ "matchExpressions": [not_on_excluded_node] }],
         },
     } } } } } });
     kubectl(
         kube,
         &format!("-n metallb-system patch daemonset speaker -p {patch}"),
     );
-    for program in ["deployment/controller", "daemonset/speaker"] {
+    for workload in ["deployment/controller", "daemonset/speaker"] {
         kubectl(
             kube,
-            &format!("-n metallb-system rollout status {program} --timeout=300s"),
+            &format!("-n metallb-system rollout status {workload} --timeout=300s"),
         );
     }
 }
 
-fn stop_metallb(kube: &Kube) {
+fn stop_metallb(kube: &KubeCluster) {
     kubectl(
         kube,
         "delete validatingwebhookconfiguration metallb-webhook-configuration",
@@ -79,54 +86,59 @@ fn stop_metallb(kube: &Kube) {
         kube,
         "-n metallb-system delete deployment/controller daemonset/speaker",
     );
-    wait("MetalLB's pods are gone", || {
+    wait_until("MetalLB's pods are gone", || {
         kubectl(kube, "-n metallb-system get pods -o name")
             .trim()
             .is_empty()
     });
 }
 
-/// Asks for each address by ARP, as a new client does, and connects to it with a warm cache.
-struct Observer {
-    began: Instant,
-    arpings: Vec<(IpAddr, Arping)>,
-    /// The times at which a connection was established.
-    connections: Vec<(IpAddr, Background<Vec<Duration>>)>,
+/// Measures outages of VIPs. Sends ARP requests for each VIP as a new client would, and opens TCP
+/// connections as a client with a warm neighbour cache would.
+struct OutageMonitor {
+    started_at: Instant,
+    arpings: Vec<(IpAddr, ArpProber)>,
+    /// For each VIP, the times since the start at which a TCP connection succeeded.
+    connections: Vec<(IpAddr, BackgroundTask<Vec<Duration>>)>,
 }
 
-impl Observer {
-    fn start(kube: &Kube, addresses: &[IpAddr]) -> Self {
+impl OutageMonitor {
+    fn start(kube: &KubeCluster, addresses: &[IpAddr]) -> Self {
         let began = Instant::now();
         let (mut arpings, mut connections) = (Vec::new(), Vec::new());
         for &ip in addresses {
             if let IpAddr::V4(v4) = ip {
                 arpings.push((
                     ip,
-                    Arping::start(kube.lab(), "client", v4, PERIOD, began).unwrap(),
+                    ArpProber::start(kube.lab(), "client", v4, PROBE_INTERVAL, began).unwrap(),
                 ));
             }
-            let connect = Background::run(kube.lab().node("client"), Vec::new(), move |times| {
-                while !times.is_stopped() {
-                    if TcpStream::connect_timeout(&SocketAddr::new(ip, 80), 4 * PERIOD).is_ok() {
-                        times.lock().push(began.elapsed());
+            let connect =
+                BackgroundTask::spawn(kube.lab().netns("client"), Vec::new(), move |times| {
+                    while !times.is_stop_requested() {
+                        if TcpStream::connect_timeout(&SocketAddr::new(ip, 80), 4 * PROBE_INTERVAL)
+                            .is_ok()
+                        {
+                            times.lock_results().push(began.elapsed());
+                        }
+                        sleep(PROBE_INTERVAL);
                     }
-                    sleep(PERIOD);
-                }
-                Ok(())
-            });
+                    Ok(())
+                });
             connections.push((ip, connect));
         }
         Self {
-            began,
+            started_at: began,
             arpings,
             connections,
         }
     }
 
-    /// Describes the silences that were longer than a second.
+    /// Stops probing and reports the longest gaps. Returns a description of the longest ARP gap and
+    /// the longest TCP gap, each only if it exceeds one second.
     #[must_use]
-    fn finish(self, step: &str) -> Vec<String> {
-        let end = self.began.elapsed();
+    fn stop_and_report(self, step: &str) -> Vec<String> {
+        let end = self.started_at.elapsed();
         let longest_gap = |mut times: Vec<Duration>| {
             times.extend([Duration::ZERO, end]);
             times.sort();
@@ -153,21 +165,22 @@ impl Observer {
             .map(|(ip, times)| (longest_gap(times.stop().unwrap()), ip))
             .max()
             .unwrap();
-        figure(&format!(
+        report_measurement(&format!(
             "{step}: at most {} ms between ARP replies, {} ms between new connections",
             arp.0.as_millis(),
             tcp.0.as_millis()
         ));
         [("ARP reply", arp), ("connection", tcp)]
             .into_iter()
-            .filter(|(_, (gap, _))| *gap > LONGEST_SILENCE)
-            .map(|(what, (gap, ip))| format!("{step}: no {what} from {ip} for {gap:?}"))
+            .filter(|(_, (gap, _))| *gap > MAX_OUTAGE)
+            .map(|(probe_kind, (gap, ip))| format!("{step}: no {probe_kind} from {ip} for {gap:?}"))
             .collect()
     }
 }
 
-/// Lists each Service with the addresses in its status.
-fn assigned(kube: &Kube) -> String {
+/// Returns a table of the Services and their load balancer addresses, without the Service labelled
+/// `contested`.
+fn list_assigned_addresses(kube: &KubeCluster) -> String {
     let columns = "NAME:.metadata.name,ADDRESSES:.status.loadBalancer.ingress[*].ip";
     kubectl(
         kube,
@@ -175,15 +188,15 @@ fn assigned(kube: &Kube) -> String {
     )
 }
 
-/// Asserts that the objects which both programs write come to rest.
-fn assert_no_fight(kube: &Kube) {
+/// Asserts that MetalLB and Naru stop updating the objects that both of them write.
+fn assert_writes_converge(kube: &KubeCluster) {
     let versions = || {
         let columns = "NAME:.metadata.name,VERSION:.metadata.resourceVersion";
         let kinds = "services,ipaddresspools,servicel2statuses";
         kubectl(kube, &format!("get {kinds} -A -o custom-columns={columns}"))
     };
-    // Naru's controller looks at the cluster at least every five seconds.
-    wait("no object is written for 12 s", || {
+    // Naru's controller reconciles at least every five seconds.
+    wait_until("no object is written for 12 s", || {
         let before = versions();
         sleep(Duration::from_secs(12));
         let after = versions();
@@ -194,42 +207,50 @@ fn assert_no_fight(kube: &Kube) {
     });
 }
 
-fn announces(kube: &Kube, node: &str, ip: IpAddr) -> bool {
-    let status = kube.agent(node).unwrap().json(&["status"]).unwrap();
+fn is_announced_by(kube: &KubeCluster, node: &str, ip: IpAddr) -> bool {
+    let status = kube.agent(node).unwrap().run_cli_json(&["status"]).unwrap();
     let mut announced = status["announced"].as_array().unwrap().iter();
     announced.any(|entry| entry["vip"] == ip.to_string())
 }
 
-fn client_uses(kube: &Kube, ip: IpAddr, node: &str) -> bool {
-    let mac = kube.lab().node(node).mac(UPLINK).unwrap();
+fn client_resolves_vip_to_node(kube: &KubeCluster, ip: IpAddr, node: &str) -> bool {
+    let mac = kube.lab().netns(node).mac_address(UPLINK).unwrap();
     let mac = mac.map(|byte| format!("{byte:02x}")).join(":");
-    let neighbour = kube.lab().node("client").sh(&format!("ip neigh show {ip}"));
+    let neighbour = kube
+        .lab()
+        .netns("client")
+        .run_shell(&format!("ip neigh show {ip}"));
     neighbour.unwrap().contains(&mac)
 }
 
 #[test]
-fn no_address_is_silent_or_lost_on_the_way_from_metallb_and_back() {
-    let kube = Kube::start(KubeOptions {
-        topology: Topology::nuc_without_pods().with_ip_families(IpFamilies::DualStack),
-        kube_proxy: KubeProxy::Iptables,
+fn migration_from_metallb_and_back_keeps_addresses_with_outages_under_a_second() {
+    let kube = KubeCluster::start(KubeOptions {
+        topology: Topology::three_nodes_no_pods().with_ip_families(IpFamilies::DualStack),
+        kube_proxy: KubeProxyMode::Iptables,
         installs_naru: false,
-        ..options()
+        ..default_options()
     })
     .unwrap();
-    let dual_stack = DUAL_STACK.map(|ip| ip.parse::<IpAddr>().unwrap());
-    let elected = ranking(dual_stack[0]).remove(0);
+    let dual_stack = DUAL_STACK_VIPS.map(|ip| ip.parse::<IpAddr>().unwrap());
+    let elected = nodes_in_election_order(dual_stack[0]).remove(0);
     start_metallb(&kube, &elected);
-    wait("MetalLB's webhook answers", || kube.apply(POOLS).is_ok());
+    wait_until("MetalLB's webhook answers", || {
+        kube.apply_yaml(POOLS).is_ok()
+    });
     kubectl(
         &kube,
         "create deployment web --image=nest-server --replicas=3 --port=3000",
     );
-    rolled_out(&kube, "web");
+    wait_for_rollout(&kube, "web");
 
     let web = "selector: {app: web}";
     let mut addresses = dual_stack.to_vec();
     // MetalLB puts IPv4 first in the status, and Naru would put the first family first.
-    let request = format!("metallb.io/loadBalancerIPs: '{}'", DUAL_STACK.join(","));
+    let request = format!(
+        "metallb.io/loadBalancerIPs: '{}'",
+        DUAL_STACK_VIPS.join(",")
+    );
     let families = "ipFamilyPolicy: RequireDualStack, ipFamilies: [IPv6, IPv4]";
     create_service(&kube, "dual-stack", &request, &format!("{web}, {families}"));
     for (name, policy) in [("one", "Cluster"), ("two", "Cluster"), ("local", "Local")] {
@@ -239,48 +260,57 @@ fn no_address_is_silent_or_lost_on_the_way_from_metallb_and_back() {
             "",
             &format!("{web}, externalTrafficPolicy: {policy}"),
         );
-        addresses.push(given(&kube, name).parse().unwrap());
+        addresses.push(wait_for_external_ip(&kube, name).parse().unwrap());
     }
     let is_served = |ip: IpAddr| {
         let url = format!("http://{}/", SocketAddr::new(ip, 80));
         kube.lab().client().get(&url).is_ok()
     };
-    wait("MetalLB serves", || {
+    wait_until("MetalLB serves", || {
         addresses.iter().all(|ip| is_served(*ip))
     });
-    let before = assigned(&kube);
-    let definition = || {
-        field(
+    let before = list_assigned_addresses(&kube);
+    let crd_generation = || {
+        get_field(
             &kube,
             "crd ipaddresspools.metallb.io",
             ".metadata.generation",
         )
     };
-    let generation = definition();
+    let generation = crd_generation();
 
-    let observer = Observer::start(&kube, &addresses);
-    kube.deploy().unwrap();
+    let monitor = OutageMonitor::start(&kube, &addresses);
+    kube.install_naru().unwrap();
     kubectl(
         &kube,
         "-n naru-system rollout status deployment/naru-controller --timeout=100s",
     );
-    // If an agent on the speaker's node starts first, it claims the address and hands it over.
-    wait("Naru waits for the speaker, or announces beside it", || {
-        let status = kube.agent(&elected).unwrap().json(&["status"]).unwrap();
-        let warnings = status["warnings"].to_string();
-        dual_stack.iter().all(|&ip| {
-            warnings.contains(&format!("{ip} is not announced: node"))
-                || announces(&kube, &elected, ip)
-        })
-    });
-    assert_no_fight(&kube);
-    assert_eq!(assigned(&kube), before);
-    assert_eq!(definition(), generation);
-    let mut silences = observer.finish("installing Naru beside MetalLB");
+    // If the agent on the speaker's node starts first, it claims the address and later hands it
+    // over.
+    wait_until(
+        "Naru waits for the speaker, or announces alongside the speaker",
+        || {
+            let status = kube
+                .agent(&elected)
+                .unwrap()
+                .run_cli_json(&["status"])
+                .unwrap();
+            let warnings = status["warnings"].to_string();
+            dual_stack.iter().all(|&ip| {
+                warnings.contains(&format!("{ip} is not announced: node"))
+                    || is_announced_by(&kube, &elected, ip)
+            })
+        },
+    );
+    assert_writes_converge(&kube);
+    assert_eq!(list_assigned_addresses(&kube), before);
+    assert_eq!(crd_generation(), generation);
+    let mut outages = monitor.stop_and_report("installing Naru beside MetalLB");
 
-    // Both controllers race for new Services. They disagree for good about the broadcast address.
-    let new = ["d", "c", "b", "a"];
-    for name in new {
+    // Both controllers race to allocate for new Services. They disagree permanently about the
+    // broadcast address.
+    let new_services = ["d", "c", "b", "a"];
+    for name in new_services {
         create_service(&kube, name, "", web);
     }
     create_service(
@@ -290,42 +320,53 @@ fn no_address_is_silent_or_lost_on_the_way_from_metallb_and_back() {
         "",
     );
     kubectl(&kube, "label service contested contested=true");
-    assert_no_fight(&kube);
-    for name in new {
-        let ip = given(&kube, name).parse().unwrap();
-        assert!(!addresses.contains(&ip), "{}", assigned(&kube));
-        wait("the new Service is served", || is_served(ip));
+    assert_writes_converge(&kube);
+    for name in new_services {
+        let ip = wait_for_external_ip(&kube, name).parse().unwrap();
+        assert!(
+            !addresses.contains(&ip),
+            "{}",
+            list_assigned_addresses(&kube)
+        );
+        wait_until("the new Service is served", || is_served(ip));
         addresses.push(ip);
     }
-    let before = assigned(&kube);
+    let before = list_assigned_addresses(&kube);
 
-    let observer = Observer::start(&kube, &addresses);
+    let monitor = OutageMonitor::start(&kube, &addresses);
     stop_metallb(&kube);
     for ip in dual_stack {
-        wait("Naru announces, and the client follows", || {
-            announces(&kube, &elected, ip) && client_uses(&kube, ip, &elected)
-        });
+        wait_until(
+            "Naru announces, and the client's neighbour entry is updated",
+            || {
+                is_announced_by(&kube, &elected, ip)
+                    && client_resolves_vip_to_node(&kube, ip, &elected)
+            },
+        );
     }
     sleep(Duration::from_secs(6));
-    silences.extend(observer.finish("stopping MetalLB"));
-    assert_eq!(assigned(&kube), before);
+    outages.extend(monitor.stop_and_report("stopping MetalLB"));
+    assert_eq!(list_assigned_addresses(&kube), before);
 
-    let observer = Observer::start(&kube, &addresses);
+    let monitor = OutageMonitor::start(&kube, &addresses);
     start_metallb(&kube, &elected);
-    assert_no_fight(&kube);
-    assert_eq!(assigned(&kube), before);
-    silences.extend(observer.finish("starting MetalLB beside Naru"));
+    assert_writes_converge(&kube);
+    assert_eq!(list_assigned_addresses(&kube), before);
+    outages.extend(monitor.stop_and_report("starting MetalLB beside Naru"));
 
-    let observer = Observer::start(&kube, &addresses);
+    let monitor = OutageMonitor::start(&kube, &addresses);
     kubectl(
         &kube,
         &format!("delete -k {}", kube.lab().dir().join("naru").display()),
     );
-    // Longer than a stopped agent's program would go on answering ARP.
+    // Wait longer than the BPF program of a stopped agent keeps answering ARP.
     sleep(Duration::from_secs(12));
-    silences.extend(observer.finish("removing Naru"));
-    assert_eq!(assigned(&kube), before);
-    kube.lab().node("client").ip("neigh flush all").unwrap();
+    outages.extend(monitor.stop_and_report("removing Naru"));
+    assert_eq!(list_assigned_addresses(&kube), before);
+    kube.lab()
+        .netns("client")
+        .run_ip_batch("neigh flush all")
+        .unwrap();
     assert!(addresses.iter().all(|ip| is_served(*ip)));
-    assert!(silences.is_empty(), "{silences:#?}");
+    assert!(outages.is_empty(), "{outages:#?}");
 }

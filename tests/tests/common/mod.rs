@@ -1,11 +1,12 @@
-//! What the tiers `packet` and `model` share: the node under test, frames and how they are
-//! compared, and the program that they go through.
+//! Code shared by the `packet` and `model` test tiers: the network of the node under test, frame
+//! construction and comparison, and access to the loaded BPF program.
 
 pub(crate) mod frame;
 pub(crate) mod node;
 pub(crate) mod program;
 
-/// Fields and sums, of which each tier needs some. The fuzz targets read this file, too.
+/// Header field accessors and checksum arithmetic. Each tier uses only a subset. The fuzz targets
+/// include the same file.
 #[allow(dead_code)]
 #[path = "../model/wire.rs"]
 pub(crate) mod wire;

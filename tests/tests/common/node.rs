@@ -1,5 +1,5 @@
-//! The node under test: its interfaces, neighbours and pods, as the kernel gets them by `ip` and
-//! as the compiler is told of them.
+//! The interfaces, neighbours and pods of the node under test. The same definitions configure the
+//! kernel through `ip` and describe the node to the map compiler.
 
 use std::{
     fs,
@@ -7,82 +7,89 @@ use std::{
     ops::RangeInclusive,
 };
 
-use lb_model::{DeviceFacts, Snat, Surroundings};
+use lb_model::{DeviceFacts, NodeFacts, Snat};
 use naru_tests::ip;
 use nix::net::if_::if_nametoindex;
 
-/// An interface of the node. Its addresses have prefixes of 24 and 64 bits.
+/// An interface of the node under test. Its IPv4 subnet is a /24 and its IPv6 subnet a /64.
 #[derive(Debug)]
 pub(crate) struct Device {
     pub(crate) name: &'static str,
     pub(crate) mac: [u8; 6],
     pub(crate) mtu: usize,
-    pub(crate) v4: Ipv4Addr,
-    pub(crate) v6: Ipv6Addr,
-    /// Whether Naru is attached to it.
-    pub(crate) attached: bool,
-    /// Whether XDP runs in its driver: it rewrites packets and may be redirected to.
-    pub(crate) native: bool,
-    /// Whether the kernel forwards what comes in there.
-    pub(crate) forwards: bool,
-    /// Whether Naru was given an IPv6 address of it as source of `nat` flows.
-    pub(crate) snat_v6: bool,
+    pub(crate) ipv4_addr: Ipv4Addr,
+    pub(crate) ipv6_addr: Ipv6Addr,
+    /// Whether Naru's programs are attached to the interface.
+    pub(crate) naru_attached: bool,
+    /// Whether the interface counts as running native XDP, so that XDP rewrites packets on it and
+    /// can redirect to it.
+    pub(crate) native_xdp: bool,
+    /// Whether IP forwarding is enabled for packets that arrive on the interface.
+    pub(crate) forwarding_enabled: bool,
+    /// Whether Naru may use the interface's IPv6 address as the SNAT address of `nat` flows.
+    pub(crate) has_ipv6_snat: bool,
 }
 
-const fn device(name: &'static str, number: u8, net: [u8; 3], host: u8, net6: u16) -> Device {
+const fn default_device(
+    name: &'static str,
+    number: u8,
+    net: [u8; 3],
+    host: u8,
+    net6: u16,
+) -> Device {
     Device {
         name,
         mac: [0x02, 0, 0, 0, number, 0x65],
         mtu: 1500,
-        v4: Ipv4Addr::new(net[0], net[1], net[2], host),
-        v6: Ipv6Addr::new(0xfd00, net6, 0, 0, 0, 0, 0, 0x100 + host as u16),
-        attached: true,
-        native: true,
-        forwards: true,
-        snat_v6: true,
+        ipv4_addr: Ipv4Addr::new(net[0], net[1], net[2], host),
+        ipv6_addr: Ipv6Addr::new(0xfd00, net6, 0, 0, 0, 0, 0, 0x100 + host as u16),
+        naru_attached: true,
+        native_xdp: true,
+        forwarding_enabled: true,
+        has_ipv6_snat: true,
     }
 }
 
-/// All interfaces but `lo`; clients are on the first.
+/// All interfaces except `lo`. Clients are on the first interface.
 pub(crate) const DEVICES: &[Device] = &[
-    device("uplink", 0, [192, 168, 56], 101, 0),
+    default_device("uplink", 0, [192, 168, 56], 101, 0),
     Device {
-        snat_v6: false,
-        ..device("east", 7, [10, 7, 0], 1, 7)
+        has_ipv6_snat: false,
+        ..default_device("east", 7, [10, 7, 0], 1, 7)
     },
     Device {
-        native: false,
-        ..device("slow", 6, [10, 6, 0], 1, 6)
+        native_xdp: false,
+        ..default_device("slow", 6, [10, 6, 0], 1, 6)
     },
     Device {
         mtu: 1280,
-        ..device("narrow", 5, [10, 5, 0], 1, 5)
+        ..default_device("narrow", 5, [10, 5, 0], 1, 5)
     },
     Device {
-        forwards: false,
-        ..device("still", 8, [10, 8, 0], 1, 8)
+        forwarding_enabled: false,
+        ..default_device("still", 8, [10, 8, 0], 1, 8)
     },
     Device {
-        attached: false,
-        native: false,
-        ..device("side", 9, [10, 9, 0], 1, 9)
+        naru_attached: false,
+        native_xdp: false,
+        ..default_device("side", 9, [10, 9, 0], 1, 9)
     },
     Device {
-        attached: false,
-        native: false,
-        ..device("pods", 1, [10, 244, 1], 1, 1)
+        naru_attached: false,
+        native_xdp: false,
+        ..default_device("pods", 1, [10, 244, 1], 1, 1)
     },
 ];
 
-/// Neighbours whose link address the kernel knows, by the last byte of their address.
-pub(crate) const KNOWN: [u8; 4] = [1, 2, 9, 102];
+/// The last address byte of each host that has a static neighbour entry on the node's links.
+pub(crate) const RESOLVED_NEIGHBOURS: [u8; 4] = [1, 2, 9, 102];
 
-/// Pods of this node, by the last byte of their address.
-pub(crate) const PODS: RangeInclusive<u8> = 2..=7;
+/// The last address byte of each pod on this node.
+pub(crate) const LOCAL_POD_HOSTS: RangeInclusive<u8> = 2..=7;
 
-/// Other nodes by name: on which network, and the last byte of their address. `silent` answers no
-/// ARP.
-pub(crate) const PEERS: [(&str, &str, u8); 5] = [
+/// The other nodes, as (node name, interface, last address byte). The node `silent` has no
+/// neighbour entry and does not answer ARP.
+pub(crate) const PEER_NODES: [(&str, &str, u8); 5] = [
     ("nuc02", "uplink", 102),
     ("silent", "uplink", 250),
     ("east", "east", 9),
@@ -90,58 +97,64 @@ pub(crate) const PEERS: [(&str, &str, u8); 5] = [
     ("narrow", "narrow", 9),
 ];
 
-pub(crate) fn find(name: &str) -> &'static Device {
+pub(crate) fn find_device(name: &str) -> &'static Device {
     let mut devices = DEVICES.iter();
     devices
         .find(|device| device.name == name)
         .unwrap_or_else(|| panic!("no interface {name}"))
 }
 
-/// The kernel's index of an interface.
-pub(crate) fn interface(name: &str) -> u32 {
-    if_nametoindex(name).expect("an interface")
+/// Returns the ifindex of the named interface.
+pub(crate) fn ifindex_of(name: &str) -> u32 {
+    if_nametoindex(name).expect("no such interface")
 }
 
-/// The host `n` in the network of a device.
-pub(crate) fn host_of(device: &Device, n: u8, v6: bool) -> IpAddr {
+/// Returns the IPv4 or IPv6 address of host number `n` in the subnet of `device`.
+pub(crate) fn host_in_subnet(device: &Device, n: u8, v6: bool) -> IpAddr {
     if v6 {
-        let mut segments = device.v6.segments();
+        let mut segments = device.ipv6_addr.segments();
         segments[7] = n.into();
         IpAddr::from(segments)
     } else {
-        let [a, b, c, _] = device.v4.octets();
+        let [a, b, c, _] = device.ipv4_addr.octets();
         IpAddr::from([a, b, c, n])
     }
 }
 
-/// The link address of host `n` in the network of a device.
+/// Returns the MAC address of host number `n` in the subnet of `device`.
 pub(crate) const fn neighbour_mac(device: &Device, n: u8) -> [u8; 6] {
     [0x02, 0, 0, 1, device.mac[4], n]
 }
 
-/// Makes the interfaces.
-pub(crate) fn build() {
+/// Creates the interfaces, their addresses and the static neighbour entries in the current network
+/// namespace.
+pub(crate) fn create_interfaces() {
     for device in DEVICES {
-        let Device { name, v4, v6, .. } = device;
-        let mac = link_text(device.mac);
+        let Device {
+            name,
+            ipv4_addr,
+            ipv6_addr,
+            ..
+        } = device;
+        let mac = format_mac(device.mac);
         let mtu = device.mtu;
         ip(&format!(
             "link add {name} address {mac} mtu {mtu} type veth peer name {name}-far"
         ));
-        ip(&format!("addr add {v4}/24 dev {name}"));
-        ip(&format!("addr add {v6}/64 dev {name} nodad"));
+        ip(&format!("addr add {ipv4_addr}/24 dev {name}"));
+        ip(&format!("addr add {ipv6_addr}/64 dev {name} nodad"));
         ip(&format!("link set {name} up"));
         ip(&format!("link set {name}-far up"));
-        let forwards = if device.forwards { "1" } else { "0" };
+        let forwards = if device.forwarding_enabled { "1" } else { "0" };
         for family in ["ipv4", "ipv6"] {
             let path = format!("/proc/sys/net/{family}/conf/{name}/forwarding");
-            fs::write(path, forwards).expect("a sysctl");
+            fs::write(path, forwards).expect("cannot set the forwarding sysctl");
         }
-        // Pods answer for themselves.
-        for n in KNOWN.into_iter().filter(|_| *name != "pods") {
-            for host in [false, true].map(|v6| host_of(device, n, v6)) {
-                if host != *v4 && host != *v6 {
-                    is_at(host, neighbour_mac(device, n), name);
+        // The pod network gets no static entries: pods answer ARP and NDP themselves.
+        for n in RESOLVED_NEIGHBOURS.into_iter().filter(|_| *name != "pods") {
+            for host in [false, true].map(|v6| host_in_subnet(device, n, v6)) {
+                if host != *ipv4_addr && host != *ipv6_addr {
+                    set_static_neighbour(host, neighbour_mac(device, n), name);
                 }
             }
         }
@@ -149,43 +162,49 @@ pub(crate) fn build() {
     ip("link set lo up");
 }
 
-/// Gives a neighbour a link address, as far as this node knows.
-pub(crate) fn is_at(neighbour: IpAddr, mac: [u8; 6], device: &str) {
-    let mac = link_text(mac);
+/// Adds or replaces a permanent neighbour entry on `device`.
+pub(crate) fn set_static_neighbour(neighbour: IpAddr, mac: [u8; 6], device: &str) {
+    let mac = format_mac(mac);
     ip(&format!(
         "neigh replace {neighbour} lladdr {mac} dev {device} nud permanent"
     ));
 }
 
-fn link_text(mac: [u8; 6]) -> String {
+fn format_mac(mac: [u8; 6]) -> String {
     mac.map(|byte| format!("{byte:02x}")).join(":")
 }
 
-/// What the compiler is told of all this. `nat` flows come from these ports.
-pub(crate) fn surroundings(ports: &RangeInclusive<u16>) -> Surroundings {
-    let both = [false, true];
-    let hosts = DEVICES.iter().flat_map(|it| [it.v4.into(), it.v6.into()]);
-    let pods = PODS.flat_map(|n| both.map(|v6| host_of(find("pods"), n, v6)));
-    let peers = PEERS.map(|(name, device, n)| (name.into(), host_of(find(device), n, false)));
-    let own = |addr: IpAddr| Snat::shared(addr, ports.clone());
-    let attached = DEVICES.iter().filter(|device| device.attached);
+/// Describes this node for the map compiler. `ports` is the SNAT port range of `nat` flows.
+pub(crate) fn test_node_facts(ports: &RangeInclusive<u16>) -> NodeFacts {
+    let families = [false, true];
+    let hosts = DEVICES
+        .iter()
+        .flat_map(|device| [device.ipv4_addr.into(), device.ipv6_addr.into()]);
+    let pods =
+        LOCAL_POD_HOSTS.flat_map(|n| families.map(|v6| host_in_subnet(find_device("pods"), n, v6)));
+    let peers = PEER_NODES
+        .map(|(name, device, n)| (name.into(), host_in_subnet(find_device(device), n, false)));
+    let snat_from = |addr: IpAddr| Snat::shared(addr, ports.clone());
+    let attached = DEVICES.iter().filter(|device| device.naru_attached);
     let devices = attached.map(|device| {
         let facts = DeviceFacts {
             name: device.name.into(),
-            snat_v4: Some(own(device.v4.into())),
-            snat_v6: device.snat_v6.then(|| own(device.v6.into())),
+            snat_v4: Some(snat_from(device.ipv4_addr.into())),
+            snat_v6: device
+                .has_ipv6_snat
+                .then(|| snat_from(device.ipv6_addr.into())),
             mac: device.mac,
-            xdp_redirect: device.native,
-            tunnel: false,
+            xdp_redirect: device.native_xdp,
+            is_tunnel: false,
         };
-        (interface(device.name), facts)
+        (ifindex_of(device.name), facts)
     });
-    Surroundings {
-        node: "nuc01".into(),
+    NodeFacts {
+        node_name: "nuc01".into(),
         host_addresses: hosts.collect(),
-        local_endpoints: pods.collect(),
-        peers: peers.into(),
+        local_endpoint_ips: pods.collect(),
+        on_link_peers: peers.into(),
         devices: devices.collect(),
-        ..Surroundings::default()
+        ..NodeFacts::default()
     }
 }

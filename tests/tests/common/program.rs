@@ -1,4 +1,5 @@
-//! The program under test: what it does with a frame, and where it is pinned.
+//! Helpers for the BPF program under test: decoding its return values, opening its pinned maps and
+//! comparing frames.
 
 use std::{fmt::Write, path::PathBuf};
 
@@ -6,58 +7,60 @@ use aya::maps::{Map, MapData, MapError};
 use lb_common::Hook;
 use lb_node::datapath;
 
-/// What becomes of a frame, whatever the hook's number for it.
+/// The action that the program returns for a frame, independent of the numeric XDP or TC code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Act {
+pub(crate) enum HookAction {
     Pass,
     Drop,
-    /// Out by the interface that it came in by (XDP only).
-    SentBack,
-    /// Out by an interface that a redirect names.
-    SentOn,
+    /// Transmitted on the ingress interface (`XDP_TX`).
+    Tx,
+    /// Redirected to an interface (`XDP_REDIRECT` or `TC_ACT_REDIRECT`).
+    Redirect,
 }
 
-impl Act {
-    pub(crate) fn of(hook: Hook, action: u32) -> Self {
+impl HookAction {
+    pub(crate) fn from_return_code(hook: Hook, action: u32) -> Self {
         match (hook == Hook::Xdp, action) {
             (true, 1) | (false, 2) => Self::Drop,
             (true, 2) | (false, u32::MAX) => Self::Pass,
-            (true, 3) => Self::SentBack,
-            (true, 4) | (false, 7) => Self::SentOn,
+            (true, 3) => Self::Tx,
+            (true, 4) | (false, 7) => Self::Redirect,
             _ => panic!("{}: action {action}", hook.name()),
         }
     }
 }
 
-/// Pins that are removed when this is dropped, after the datapath that holds them.
-pub(crate) struct Pins(pub(crate) PathBuf);
+/// A bpffs directory for pinned maps and programs, removed on drop. It must be dropped after the
+/// datapath that uses it.
+pub(crate) struct PinDir(pub(crate) PathBuf);
 
-impl Pins {
-    /// A directory of the tier that is free, where a datapath can be loaded.
+impl PinDir {
+    /// Chooses a unique pin directory for a test tier and checks that the kernel can load the
+    /// datapath.
     pub(crate) fn new(tier: &str, number: u32) -> Self {
         let name = format!("naru-{tier}-{}-{number}", std::process::id());
         let dir = PathBuf::from("/sys/fs/bpf").join(name);
-        datapath::preflight(&dir).expect("a kernel that can load the program");
+        datapath::preflight(&dir).expect("this kernel cannot load the program");
         Self(dir)
     }
 
-    /// Where the maps are: in the directory that is named after the ABI's version.
-    pub(crate) fn maps(&self) -> PathBuf {
+    /// Returns the directory of the pinned maps, which is named after the ABI version.
+    pub(crate) fn maps_dir(&self) -> PathBuf {
         self.0.join(format!("v{}", lb_common::ABI_VERSION))
     }
 
-    pub(crate) fn data(&self, name: &str) -> MapData {
-        MapData::from_pin(self.maps().join(name)).expect("a pinned map")
+    pub(crate) fn open_map_data(&self, name: &str) -> MapData {
+        MapData::from_pin(self.maps_dir().join(name)).expect("cannot open the pinned map")
     }
 
-    /// A pinned map.
-    pub(crate) fn map<M: TryFrom<Map, Error = MapError>>(&self, name: &str) -> M {
-        let map = Map::from_map_data(self.data(name)).expect("a map of a known type");
-        map.try_into().expect("a map of this type")
+    /// Opens the pinned map `name` as the typed map `M`.
+    pub(crate) fn open_map<M: TryFrom<Map, Error = MapError>>(&self, name: &str) -> M {
+        let map = Map::from_map_data(self.open_map_data(name)).expect("unknown map type");
+        map.try_into().expect("the map has a different type")
     }
 }
 
-impl Drop for Pins {
+impl Drop for PinDir {
     fn drop(&mut self) {
         if let Err(error) = datapath::detach(&self.0) {
             eprintln!("{}: {error}", self.0.display());
@@ -65,18 +68,19 @@ impl Drop for Pins {
     }
 }
 
-/// What differs between two frames, for people.
-pub(crate) fn difference(expected: &[u8], seen: &[u8]) -> String {
+/// Formats the headers and bytes of two frames, and the offsets at which they differ, for a failure
+/// message.
+pub(crate) fn describe_frame_difference(expected: &[u8], actual: &[u8]) -> String {
     let mut text = String::new();
-    for (whose, bytes) in [("expected", expected), ("seen", seen)] {
+    for (label, bytes) in [("expected", expected), ("actual", actual)] {
         let _ = match etherparse::PacketHeaders::from_ethernet_slice(bytes) {
-            Ok(packet) => writeln!(text, "{whose} {:?}\n  {:?}", packet.net, packet.transport),
-            Err(error) => writeln!(text, "{whose} {error}"),
+            Ok(packet) => writeln!(text, "{label} {:?}\n  {:?}", packet.net, packet.transport),
+            Err(error) => writeln!(text, "{label} {error}"),
         };
         let _ = writeln!(text, "  {} bytes: {bytes:02x?}", bytes.len());
     }
-    let differ = |at: &usize| expected.get(*at) != seen.get(*at);
-    let places = (0..expected.len().max(seen.len())).filter(differ);
-    let places: Vec<_> = places.take(24).collect();
-    text + &format!("they differ at {places:?}\n")
+    let differs_at = |offset: &usize| expected.get(*offset) != actual.get(*offset);
+    let offsets = (0..expected.len().max(actual.len())).filter(differs_at);
+    let offsets: Vec<_> = offsets.take(24).collect();
+    text + &format!("the frames differ at offsets {offsets:?}\n")
 }

@@ -1,7 +1,8 @@
-//! Kubernetes' own network tests, `[sig-network]`, on a cluster of the lab with Naru in the place of
-//! MetalLB, and beside kube-proxy or in its place.
+//! Runs the upstream Kubernetes `[sig-network]` e2e tests on a lab cluster. Naru replaces MetalLB,
+//! and either runs alongside kube-proxy or replaces it too.
 //!
-//! One run of the upstream program does all of them; each is told here as a test of its own.
+//! A single Ginkgo run executes all upstream tests. Each result is then reported as a separate Rust
+//! test.
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)]
 
 mod page;
@@ -21,37 +22,39 @@ use std::{
 
 use clap::Parser;
 use libtest_mimic::{Arguments, Trial};
-use naru_lab::{IpFamilies, Kube, KubeOptions, KubeProxy, Lab, PodNetwork, Topology, UPLINK};
+use naru_lab::{
+    IpFamilies, KubeCluster, KubeOptions, KubeProxyMode, Lab, PodNetwork, Topology, UPLINK,
+};
 use serde_json::Value;
 
-/// The addresses that Services get.
-const POOL: [Ipv4Addr; 2] = [
+/// The first and last address of the pool for LoadBalancer Services.
+const POOL_RANGE: [Ipv4Addr; 2] = [
     Ipv4Addr::new(192, 168, 56, 11),
     Ipv4Addr::new(192, 168, 56, 40),
 ];
-/// So many tests run at a time: they mostly wait.
-const AT_ONCE: u32 = 8;
-/// The file with what became of the tests.
-const REPORT: &str = "conformance.json";
-/// How often agents are started again, where that is asked for.
-const RESTARTS: Duration = Duration::from_secs(60);
+/// The number of tests that run in parallel. The tests spend most of their time waiting.
+const PARALLEL_TESTS: u32 = 8;
+/// The file name of Ginkgo's JSON report.
+const REPORT_FILE: &str = "conformance.json";
+/// The interval between agent restarts with `--restart-agents`.
+const RESTART_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Runs Kubernetes' own network tests
+/// Runs the upstream Kubernetes network e2e tests
 #[derive(Parser)]
 struct Args {
-    /// The tests to run, as a regular expression for their names; by default, all that concern Naru
+    /// A regular expression that selects tests by name; by default, all tests relevant to Naru
     #[arg(value_name = "REGEX")]
     focus: Option<String>,
-    /// The IP addresses of the cluster's nodes, pods and Services
+    /// The IP families of the cluster's nodes, pods and Services
     #[arg(long, value_enum, default_value_t, value_name = "FAMILIES")]
     ip_families: IpFamilies,
-    /// The software that connects the pods [default: flannel with IPv4 alone, otherwise lab]
+    /// The pod network [default: flannel in an IPv4-only cluster, otherwise lab]
     #[arg(long, value_enum, value_name = "NETWORK")]
     pod_network: Option<PodNetwork>,
     /// Run kube-proxy in this mode
     #[arg(long, value_enum, default_value_t, value_name = "MODE")]
-    kube_proxy: KubeProxy,
-    /// The number of nodes; they are in three zones
+    kube_proxy: KubeProxyMode,
+    /// The number of nodes, which are spread over three zones
     #[arg(long, default_value_t = 3, value_name = "N")]
     nodes: u8,
     /// Restart the agents once a minute while the tests run
@@ -67,8 +70,8 @@ impl Args {
         })
     }
 
-    /// Describes the kind of cluster.
-    fn cluster(&self) -> String {
+    /// Returns a label for the cluster configuration: pod network, kube-proxy mode and IP families.
+    fn cluster_label(&self) -> String {
         let (network, families) = (self.pod_network().name(), self.ip_families.name());
         format!(
             "{network}, kube-proxy {}, {families}",
@@ -76,56 +79,57 @@ impl Args {
         )
     }
 
-    /// Returns the path of a file that stays after the run. Runs in different kinds of cluster can
-    /// take place at the same time.
+    /// Returns the path of an output file that is kept after the run. The name includes the cluster
+    /// configuration, so runs with different configurations can be concurrent.
     fn output_file(&self, extension: &str) -> PathBuf {
-        let cluster = self.cluster().replace(',', "").replace(' ', "-");
+        let cluster = self.cluster_label().replace(',', "").replace(' ', "-");
         Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("conformance-{cluster}.{extension}"))
     }
 }
 
-/// What became of an upstream test.
-struct Outcome {
+/// The result of one upstream test.
+struct TestOutcome {
     name: String,
-    /// The part of its name that it shares with others.
+    /// The text of the test's outermost Ginkgo container, which related tests share.
     group: String,
-    /// `passed`, `failed`, `skipped` and others.
+    /// The Ginkgo state, such as `passed`, `failed` or `skipped`.
     state: String,
-    /// What it said, where it failed or was skipped.
+    /// The failure message, or the reason for skipping. Empty if the test passed.
     message: String,
 }
 
 fn main() -> ExitCode {
     let args = Args::parse();
-    let Some(tests) = env::var_os("NARU_CONFORMANCE") else {
-        eprintln!("this needs a cluster's programs: cargo xtask test conformance");
+    let Some(e2e_binary) = env::var_os("NARU_CONFORMANCE") else {
+        eprintln!("this needs the Kubernetes binaries: cargo xtask test conformance");
         return ExitCode::FAILURE;
     };
-    let report = run(Path::new(&tests), &args);
+    let report = run_upstream_tests(Path::new(&e2e_binary), &args);
     fs::write(args.output_file("json"), &report).unwrap();
     let report = serde_json::from_str(&report).unwrap();
     if args.focus.is_none() {
-        page::update(&args.cluster(), &report);
+        page::update_results_page(&args.cluster_label(), &report);
     }
-    let trials = outcomes(&report).into_iter();
-    let trials = trials.map(|it| {
-        let is_left_out = it.state == "skipped";
-        let trial = Trial::test(it.name, move || match it.state.as_str() {
+    let trials = parse_outcomes(&report).into_iter();
+    let trials = trials.map(|outcome| {
+        let is_skipped = outcome.state == "skipped";
+        let trial = Trial::test(outcome.name, move || match outcome.state.as_str() {
             "passed" => Ok(()),
-            _ => Err(it.message.into()),
+            _ => Err(outcome.message.into()),
         });
-        trial.with_ignored_flag(is_left_out)
+        trial.with_ignored_flag(is_skipped)
     });
     libtest_mimic::run(&Arguments::default(), trials.collect()).exit_code()
 }
 
-/// Runs those that are selected, or those that match; gives ginkgo's report of them.
-fn run(tests: &Path, args: &Args) -> String {
+/// Starts a cluster and runs the default selection of tests, or those that match the given regular
+/// expression. Returns Ginkgo's JSON report.
+fn run_upstream_tests(e2e_binary: &Path, args: &Args) -> String {
     let path = |name| PathBuf::from(env::var_os(name).expect(name));
-    let kube = Kube::start(KubeOptions {
+    let kube = KubeCluster::start(KubeOptions {
         pod_network: args.pod_network(),
         kube_proxy: args.kube_proxy,
-        topology: Topology::nuc_of(args.nodes).with_ip_families(args.ip_families),
+        topology: Topology::with_node_count(args.nodes).with_ip_families(args.ip_families),
         ..KubeOptions::new(
             path("NARU_BIN"),
             path("NARU_IMAGE"),
@@ -133,9 +137,9 @@ fn run(tests: &Path, args: &Args) -> String {
         )
     })
     .unwrap();
-    kube.start_dns().unwrap();
-    kube.add_pool(POOL).unwrap();
-    // For the tests of traffic distribution.
+    kube.install_coredns().unwrap();
+    kube.add_pool(POOL_RANGE).unwrap();
+    // The traffic distribution tests need zone labels.
     for (node, zone) in kube
         .lab()
         .topology()
@@ -147,28 +151,28 @@ fn run(tests: &Path, args: &Args) -> String {
         kube.kubectl(&format!("label node {} {label}", node.name))
             .unwrap();
     }
-    move_client(kube.lab());
+    move_client_off_subnet(kube.lab());
     let dir = kube.lab().dir();
-    let client = kube.lab().node("client");
+    let client = kube.lab().netns("client");
     let mut command = client.command(path("NARU_CONTROLPLANE").join("ginkgo"));
     command
         .args(["run", "-v", "--no-color", "--timeout=3h"])
-        .arg(format!("--procs={AT_ONCE}"))
+        .arg(format!("--procs={PARALLEL_TESTS}"))
         .arg(format!(
             "--focus={}",
             args.focus.as_deref().unwrap_or(selection::FOCUS)
         ))
         .arg(format!(
             "--skip={}",
-            selection::skipped(args.ip_families, args.pod_network())
+            selection::skip_pattern(args.ip_families, args.pod_network())
         ))
-        .arg(format!("--json-report={REPORT}"))
+        .arg(format!("--json-report={REPORT_FILE}"))
         .arg(format!("--output-dir={}", dir.display()))
-        .arg(tests)
+        .arg(e2e_binary)
         .arg("--")
         .arg(format!(
             "--kubeconfig={}",
-            kube.plane().kubeconfig().display()
+            kube.control_plane().kubeconfig_path().display()
         ))
         .args(["--provider=skeleton", "--node-os-distro=custom"])
         .arg(format!("--num-nodes={}", args.nodes))
@@ -182,44 +186,48 @@ fn run(tests: &Path, args: &Args) -> String {
             let kube = &kube;
             scope.spawn(move || restart_agents(kube, &is_done));
         }
-        follow(command, &args.output_file("log"));
+        run_with_progress(command, &args.output_file("log"));
         drop(done);
     });
-    fs::read_to_string(dir.join(REPORT)).expect("a report of the tests")
+    fs::read_to_string(dir.join(REPORT_FILE)).expect("Ginkgo's JSON report")
 }
 
-/// Has the client ask from addresses outside of the nodes' networks, as if it were behind a router. A test
-/// takes an address out of those for that of a node.
-fn move_client(lab: &Lab) {
+/// Gives the client source addresses outside the nodes' subnets, as if it were behind a router. An
+/// upstream test mistakes any address in those subnets for a node's address.
+fn move_client_off_subnet(lab: &Lab) {
     let topology = lab.topology();
-    let from = &topology.clients[0];
-    let lan = IpFamilies::DualStack.nets(topology.lan);
-    let routers = IpFamilies::DualStack.addresses(from.address);
-    let both = ["172.31.0.1", "fd01::1"].into_iter().zip(lan).zip(routers);
-    for ((address, lan), router) in both {
-        // Where the lab has IPv4 alone, there is no route of IPv6 to change.
+    let client_machine = &topology.clients[0];
+    let lan = IpFamilies::DualStack.map_subnet(topology.lan_subnet);
+    let routers = IpFamilies::DualStack.map_address(client_machine.address);
+    let families = ["172.31.0.1", "fd01::1"].into_iter().zip(lan).zip(routers);
+    for ((address, lan), router) in families {
+        // An IPv4-only lab has no IPv6 route to replace.
         if router.is_ipv6() && topology.ip_families == IpFamilies::Ipv4 {
             continue;
         }
-        // Before the kernel's own route, whose metric is 256 for IPv6 and none for IPv4.
+        // Take precedence over the kernel's connected route, whose metric is 256 for IPv6 and 0 for
+        // IPv4.
         let metric = u8::from(router.is_ipv6());
-        let client = format!(
+        let commands = format!(
             "address add {address} dev lo\n\
              route replace {lan} dev {UPLINK} src {address} metric {metric}\n"
         );
-        lab.node(&from.name).ip(&client).unwrap();
+        lab.netns(&client_machine.name)
+            .run_ip_batch(&commands)
+            .unwrap();
         for node in &topology.nodes {
             let route = format!("route add {address} via {router}\n");
-            lab.node(&node.name).ip(&route).unwrap();
+            lab.netns(&node.name).run_ip_batch(&route).unwrap();
         }
     }
 }
 
-/// Replaces all agents, one node after the other, again and again.
-fn restart_agents(kube: &Kube, is_done: &Receiver<()>) {
+/// Performs a rolling restart of all agents at a fixed interval, until the sender of `is_done` is
+/// dropped.
+fn restart_agents(kube: &KubeCluster, is_done: &Receiver<()>) {
     let mut began = Instant::now();
-    let pause = |began: Instant| RESTARTS.saturating_sub(began.elapsed());
-    while is_done.recv_timeout(pause(began)) == Err(RecvTimeoutError::Timeout) {
+    let time_until_restart = |began: Instant| RESTART_INTERVAL.saturating_sub(began.elapsed());
+    while is_done.recv_timeout(time_until_restart(began)) == Err(RecvTimeoutError::Timeout) {
         began = Instant::now();
         let agents = "daemonset/naru-agent -n naru-system";
         for step in ["restart", "status --timeout=50s"] {
@@ -230,10 +238,10 @@ fn restart_agents(kube: &Kube, is_done: &Receiver<()>) {
     }
 }
 
-/// Runs the upstream program, and prints a line for each test that has ended. All that it says is in a
-/// file.
-fn follow(mut command: Command, log: &Path) {
-    println!("what the tests say is in {}", log.display());
+/// Runs Ginkgo, writes its standard output to the file `log`, and prints a line for each finished
+/// test.
+fn run_with_progress(mut command: Command, log: &Path) {
+    println!("the test output is in {}", log.display());
     let mut log = File::create(log).unwrap();
     let mut child = command
         .stdout(Stdio::piped())
@@ -241,35 +249,35 @@ fn follow(mut command: Command, log: &Path) {
         .spawn()
         .unwrap();
     let output = BufReader::new(child.stdout.take().unwrap());
-    let (mut ended, mut how) = (0, None);
+    let (mut finished, mut result_line) = (0, None);
     for line in output.lines().map_while(Result::ok) {
         writeln!(log, "{line}").unwrap();
-        // The line after it has the name.
-        if let Some(how) = how.take() {
-            ended += 1;
-            println!("{ended:>4} {how} {line}");
+        // The test's name is on the line after its result line.
+        if let Some(result_line) = result_line.take() {
+            finished += 1;
+            println!("{finished:>4} {result_line} {line}");
         }
-        how = line.starts_with("• [").then_some(line);
+        result_line = line.starts_with("• [").then_some(line);
     }
     child.wait().unwrap();
 }
 
-/// Those that were to run, of ginkgo's report.
-fn outcomes(report: &Value) -> Vec<Outcome> {
+/// Extracts the outcomes of the selected tests from Ginkgo's report.
+fn parse_outcomes(report: &Value) -> Vec<TestOutcome> {
     let specs = report[0]["SpecReports"].as_array().into_iter().flatten();
-    let tests = specs.filter(|it| it["LeafNodeType"] == "It");
+    let tests = specs.filter(|spec| spec["LeafNodeType"] == "It");
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let outcomes = tests.filter_map(|it| {
-        let message = text(&it["Failure"]["Message"]);
-        let state = text(&it["State"]);
-        // Not selected.
+    let outcomes = tests.filter_map(|spec| {
+        let message = text(&spec["Failure"]["Message"]);
+        let state = text(&spec["State"]);
+        // Ginkgo reports tests outside the selection as skipped or pending, without a message.
         if matches!(&*state, "skipped" | "pending") && message.is_empty() {
             return None;
         }
-        let containers = it["ContainerHierarchyTexts"].as_array();
+        let containers = spec["ContainerHierarchyTexts"].as_array();
         let names = containers.into_iter().flatten().map(text);
-        let names: Vec<_> = names.chain([text(&it["LeafNodeText"])]).collect();
-        Some(Outcome {
+        let names: Vec<_> = names.chain([text(&spec["LeafNodeText"])]).collect();
+        Some(TestOutcome {
             name: names.join(" "),
             group: names[0].clone(),
             state,

@@ -1,4 +1,5 @@
-//! Writes `docs/conformance.md`: a column for the last complete run in each kind of cluster.
+//! Generates `docs/conformance.md`, with one column for the latest complete run of each cluster
+//! configuration.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,19 +10,21 @@ use std::{
 use serde_json::Value;
 
 use crate::{
-    Outcome, outcomes,
-    selection::{LEFT_OUT, LEFT_OUT_OF_IPV6, LEFT_OUT_OF_TUNNELS},
+    TestOutcome, parse_outcomes,
+    selection::{EXCLUDED, EXCLUDED_IF_IPV6_ONLY, EXCLUDED_IF_TUNNELLED},
 };
 
-/// The first cell of the table of results.
-const CORNER: &str = "| tests |";
+/// The first header cell of the results table, used to find the table in the page.
+const TABLE_START: &str = "| tests |";
 const NOT_RUN: &str = "–";
 
-/// The columns of the table by their heading, `CLUSTER; DAY`. Each has a cell for each group of tests.
+/// The columns of the results table, keyed by their heading `CLUSTER; DAY`. Each column maps a test
+/// group to its cell text.
 type Columns = BTreeMap<String, BTreeMap<String, String>>;
 
-/// Replaces the column of a cluster by the results of a complete run, if `NARU_DOCS` is `write`.
-pub(crate) fn update(cluster: &str, report: &Value) {
+/// Replaces the column of a cluster configuration with the results of a complete run. Does nothing
+/// unless `NARU_DOCS` is `write`.
+pub(crate) fn update_results_page(cluster: &str, report: &Value) {
     if env::var_os("NARU_DOCS").is_none_or(|value| value != "write") {
         return;
     }
@@ -30,7 +33,7 @@ pub(crate) fn update(cluster: &str, report: &Value) {
     columns.retain(|heading, _| !heading.starts_with(&format!("{cluster};")));
     let started = report[0]["StartTime"].as_str().unwrap_or_default();
     let day = started.get(..10).unwrap_or(started);
-    let (skipped, ran): (Vec<_>, Vec<_>) = outcomes(report)
+    let (skipped, ran): (Vec<_>, Vec<_>) = parse_outcomes(report)
         .into_iter()
         .partition(|outcome| outcome.state == "skipped");
     columns.insert(format!("{cluster}; {day}"), count_passed(&ran));
@@ -38,7 +41,9 @@ pub(crate) fn update(cluster: &str, report: &Value) {
 }
 
 fn parse_columns(page: &str) -> Columns {
-    let table = page.lines().skip_while(|line| !line.starts_with(CORNER));
+    let table = page
+        .lines()
+        .skip_while(|line| !line.starts_with(TABLE_START));
     let table = table.take_while(|line| line.starts_with('|'));
     let rows = table.map(|line| line.trim_matches('|').split('|').map(str::trim).collect());
     let rows: Vec<Vec<&str>> = rows.collect();
@@ -52,16 +57,16 @@ fn parse_columns(page: &str) -> Columns {
     columns
 }
 
-fn count_passed(outcomes: &[Outcome]) -> BTreeMap<String, String> {
+fn count_passed(outcomes: &[TestOutcome]) -> BTreeMap<String, String> {
     let mut counts: BTreeMap<String, [u32; 2]> = BTreeMap::new();
     for outcome in outcomes {
-        let [passed, all] = counts.entry(group(outcome)).or_default();
+        let [passed, total] = counts.entry(group_name(outcome)).or_default();
         *passed += u32::from(outcome.state == "passed");
-        *all += 1;
+        *total += 1;
     }
     let cells = counts.into_iter();
     cells
-        .map(|(group, [passed, all])| (group, format!("{passed} of {all}")))
+        .map(|(group, [passed, total])| (group, format!("{passed} of {total}")))
         .collect()
 }
 
@@ -77,22 +82,23 @@ fn render_table(columns: &Columns) -> String {
         format!("| {group} | {} |\n", cells.join(" | "))
     });
     let rows: String = rows.collect();
-    format!("{CORNER} {} |\n|{rule}\n{rows}", headings.join(" | "))
+    format!("{TABLE_START} {} |\n|{rule}\n{rows}", headings.join(" | "))
 }
 
-fn render_page(columns: &Columns, skipped: &[Outcome]) -> String {
+fn render_page(columns: &Columns, skipped: &[TestOutcome]) -> String {
     let cell = |text: &str| text.replace('|', "\\|").replace('\n', " ");
     let skipped = skipped.iter().map(|outcome| {
         let name = outcome.name.trim_start_matches("[sig-network] ");
         format!("| {} | {} |\n", cell(name), cell(&outcome.message))
     });
     let skipped: String = skipped.collect::<BTreeSet<_>>().into_iter().collect();
-    let left_out = LEFT_OUT.map(|(pattern, why)| format!("| `{}` | {why} |\n", cell(pattern)));
-    let (pattern, why) = LEFT_OUT_OF_IPV6;
-    let of_ipv6 = format!("| `{}` | with IPv6 alone: {why} |\n", cell(pattern));
-    let (pattern, why) = LEFT_OUT_OF_TUNNELS;
-    let of_tunnels = format!("| `{}` | with a tunnel: {why} |\n", cell(pattern));
-    let left_out = left_out.concat() + &of_ipv6 + &of_tunnels;
+    let left_out =
+        EXCLUDED.map(|(pattern, reason)| format!("| `{}` | {reason} |\n", cell(pattern)));
+    let (pattern, reason) = EXCLUDED_IF_IPV6_ONLY;
+    let ipv6_row = format!("| `{}` | with IPv6 alone: {reason} |\n", cell(pattern));
+    let (pattern, reason) = EXCLUDED_IF_TUNNELLED;
+    let tunnel_row = format!("| `{}` | with a tunnel: {reason} |\n", cell(pattern));
+    let left_out = left_out.concat() + &ipv6_row + &tunnel_row;
     let version = env::var("NARU_KUBERNETES").unwrap_or_default();
     let table = render_table(columns);
     format!(
@@ -133,8 +139,9 @@ cargo xtask test conformance -- --restart-agents          restart Naru's agents 
     )
 }
 
-/// What the tests of a kind have in common: the first part of their names, without labels.
-fn group(outcome: &Outcome) -> String {
+/// Returns the name of a test's group in the results table: the first part of the test name,
+/// without Ginkgo labels.
+fn group_name(outcome: &TestOutcome) -> String {
     let text = outcome.group.trim_start_matches("[sig-network] ");
     match text.split('[').next().map(str::trim) {
         Some(words) if !words.is_empty() => words.to_owned(),

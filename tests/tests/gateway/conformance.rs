@@ -1,4 +1,4 @@
-//! The conformance suite of the Gateway API.
+//! Runs the upstream Gateway API conformance suite.
 
 use std::{
     env,
@@ -7,15 +7,17 @@ use std::{
     path::Path,
 };
 
-use naru_lab::Kube;
+use naru_lab::KubeCluster;
 
 use crate::{
-    example, install,
-    scenario::{kubectl, options},
+    doc_example,
+    harness::{default_options, kubectl},
+    install_gateway_crds,
 };
 
-/// Tests of these profiles that need a working HTTP or HTTPS listener.
-const SKIPPED: &[&str] = &[
+/// The tests of the TCP and UDP profiles that are skipped because they need a working HTTP or HTTPS
+/// listener.
+const SKIPPED_TESTS: &[&str] = &[
     "GatewayInvalidRouteKind",
     "GatewayInvalidTLSConfiguration",
     "GatewayListenerUnsupportedProtocol",
@@ -27,20 +29,20 @@ const SKIPPED: &[&str] = &[
     "GatewaySecretReferenceGrantAllInNamespace",
     "GatewaySecretReferenceGrantSpecific",
     "GatewayStaticAddresses",
-    // It returns at once without TLSRoute, and would count as passed.
+    // Without TLSRoute support this test returns immediately, and would be counted as passed.
     "UDPRouteNotAllowedByListeners",
 ];
 /// The number of tests that `docs/gateway.md` reports as passed.
-const PASSED: usize = 17;
+const EXPECTED_PASS_COUNT: usize = 17;
 
 #[test]
-fn the_profiles_for_tcp_and_udp() {
-    let kube = Kube::start(options()).unwrap();
-    kube.add_pool([11, 40].map(|it| Ipv4Addr::new(192, 168, 56, it)))
+fn upstream_tcp_and_udp_conformance_tests_pass() {
+    let kube = KubeCluster::start(default_options()).unwrap();
+    kube.add_pool([11, 40].map(|last_octet| Ipv4Addr::new(192, 168, 56, last_octet)))
         .unwrap();
-    install(&kube, "NARU_GATEWAY_CRDS");
-    kube.apply(example("kind: GatewayClass")).unwrap();
-    // The suite selects its tests by the features in this status.
+    install_gateway_crds(&kube, "NARU_GATEWAY_CRDS");
+    kube.apply_yaml(doc_example("kind: GatewayClass")).unwrap();
+    // The suite selects its tests by the supported features in the GatewayClass status.
     kubectl(
         &kube,
         "wait gatewayclass naru --for=condition=Accepted --timeout=120s",
@@ -51,9 +53,9 @@ fn the_profiles_for_tcp_and_udp() {
     let suite = env::var_os("NARU_GATEWAY_SUITE").unwrap();
     let status = kube
         .lab()
-        .node("client")
+        .netns("client")
         .command(suite)
-        .env("KUBECONFIG", kube.plane().kubeconfig())
+        .env("KUBECONFIG", kube.control_plane().kubeconfig_path())
         .args([
             "-test.v",
             "-test.timeout=20m",
@@ -64,18 +66,21 @@ fn the_profiles_for_tcp_and_udp() {
             "--conformance-profiles=GATEWAY-TCP,GATEWAY-UDP",
             "--cleanup-base-resources=false",
         ])
-        .arg(format!("--skip-tests={}", SKIPPED.join(",")))
+        .arg(format!("--skip-tests={}", SKIPPED_TESTS.join(",")))
         .stderr(output.try_clone().unwrap())
         .stdout(output)
         .status()
         .unwrap();
     let text = fs::read_to_string(&log).unwrap();
-    let with = |mark| -> Vec<_> {
+    let lines_with_prefix = |prefix| -> Vec<_> {
         text.lines()
-            .filter_map(|it| it.strip_prefix(mark))
+            .filter_map(|line| line.strip_prefix(prefix))
             .collect()
     };
-    let (passed, failed) = (with("    --- PASS: "), with("    --- FAIL: "));
+    let (passed, failed) = (
+        lines_with_prefix("    --- PASS: "),
+        lines_with_prefix("    --- FAIL: "),
+    );
     assert!(status.success(), "{failed:#?}; see {}", log.display());
-    assert_eq!(passed.len(), PASSED, "{passed:#?}");
+    assert_eq!(passed.len(), EXPECTED_PASS_COUNT, "{passed:#?}");
 }

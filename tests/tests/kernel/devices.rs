@@ -1,4 +1,4 @@
-//! Devices that take TC: a VLAN, a bond, a tunnel.
+//! Tests load balancing by TC on devices without native XDP: a VLAN, a bond and tunnels.
 
 use std::{
     net::Ipv4Addr,
@@ -8,127 +8,133 @@ use std::{
 };
 
 use libtest_mimic::Failed;
-use naru_lab::Http;
+use naru_lab::HttpClient;
 
 use crate::{
-    network::{self, Machine, active_cable, inside},
+    network::{self, TestNetwork, active_bond_member, run_in_netns},
     node_agent,
-    paths::{self, Site},
+    paths::{self, TestPath},
     requests,
 };
 
-/// How long the load goes on on each side of the cut.
-const WHILE: Duration = Duration::from_secs(2);
-/// More than the bond takes to see that a cable is cut.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Duration of the request load before and after the bond's active link goes down.
+const LOAD_DURATION: Duration = Duration::from_secs(2);
+/// Upper bound for the time that the bond takes to fail over to its other link.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(crate) fn vlan() -> Result<(), Failed> {
-    carries(&paths::VLAN, &crate::machine().vlan)
+pub(crate) fn vlan_balances_round_robin() -> Result<(), Failed> {
+    assert_tc_balances_round_robin(&paths::VLAN, &crate::test_network().vlan_device)
 }
 
-pub(crate) fn bond() -> Result<(), Failed> {
-    carries(&paths::BOND, network::BOND)
+pub(crate) fn bond_balances_round_robin() -> Result<(), Failed> {
+    assert_tc_balances_round_robin(&paths::BOND, network::BOND_DEVICE)
 }
 
-pub(crate) fn tunnel() -> Result<(), Failed> {
-    let by_xdp = || {
-        let agent = node_agent::on_all(crate::machine());
-        agent.packets("xdp", "forward_nat")
+pub(crate) fn vxlan_balances_round_robin() -> Result<(), Failed> {
+    let forwarded_by_xdp = || {
+        let agent = node_agent::agent_on_all_devices(crate::test_network());
+        agent.packet_count("xdp", "forward_nat")
     };
-    let before = by_xdp();
-    carries(&paths::TUNNEL, network::TUNNEL)?;
-    // The card could send, the tunnel cannot.
-    assert_eq!(by_xdp(), before);
+    let before = forwarded_by_xdp();
+    assert_tc_balances_round_robin(&paths::VXLAN, network::VXLAN_DEVICE)?;
+    // The ingress NIC supports XDP, but XDP cannot redirect into the VXLAN device.
+    assert_eq!(forwarded_by_xdp(), before);
     Ok(())
 }
 
-pub(crate) fn ipip() -> Result<(), Failed> {
-    carries(&paths::IPIP, network::IPIP)
+pub(crate) fn ipip_balances_round_robin() -> Result<(), Failed> {
+    assert_tc_balances_round_robin(&paths::IPIP, network::IPIP_DEVICE)
 }
 
-/// TCP and UDP in turn, to servers on the node and one elsewhere, where TC does the work.
-fn carries(site: &Site, device: &str) -> Result<(), Failed> {
-    let machine = crate::machine();
-    let agent = node_agent::on_all(machine);
-    let attachment = agent.attachment(device);
+/// Asserts that TC on `device` balances TCP and UDP round robin over the local and remote backends.
+fn assert_tc_balances_round_robin(path: &TestPath, device: &str) -> Result<(), Failed> {
+    let network = crate::test_network();
+    let agent = node_agent::agent_on_all_devices(network);
+    let attachment = agent.attachment_status(device);
     assert_eq!(attachment["native"], false, "{attachment}");
-    assert_eq!(attachment["tc"], network::tc_of_this_kernel());
-    // The first packet to a neighbour that is not known waits for ARP; its turn counts.
-    requests::by_tcp(machine, site, 3);
-    let count = |verdict| agent.packets("tc-ingress", verdict);
+    assert_eq!(attachment["tc"], network::expected_tc_attach_mode());
+    // Warm up: the first packet to an unresolved neighbour waits for ARP, and advances the
+    // round-robin counter.
+    requests::send_tcp_requests(network, path, 3);
+    let count = |verdict| agent.packet_count("tc-ingress", verdict);
     let before = ["forward_nat", "reply_nat"].map(count);
-    let local = agent.packets("tc-egress", "reply_local");
-    requests::in_turn(site, &requests::by_tcp(machine, site, 12));
-    requests::in_turn(site, &requests::by_udp(machine, site, 12));
-    // Four connections and four questions of twelve.
+    let local_replies_before = agent.packet_count("tc-egress", "reply_local");
+    requests::assert_round_robin(path, &requests::send_tcp_requests(network, path, 12));
+    requests::assert_round_robin(path, &requests::send_udp_queries(network, path, 12));
+    // Four of the twelve TCP connections and four of the twelve UDP queries go to the remote
+    // backend.
     let after = ["forward_nat", "reply_nat"].map(count);
     for (before, after) in before.into_iter().zip(after) {
         assert!(after >= before + 8, "{before} packets, then {after}");
     }
-    assert!(agent.packets("tc-egress", "reply_local") >= local + 16);
-    agent.assert_no_warnings();
+    assert!(agent.packet_count("tc-egress", "reply_local") >= local_replies_before + 16);
+    agent.assert_no_unexpected_warnings();
     Ok(())
 }
 
-/// Requests through the balancer, and beside them to a server itself by the same cables.
-pub(crate) fn cut() -> Result<(), Failed> {
-    let machine = crate::machine();
-    let _agent = node_agent::on_all(machine);
-    let (direct, port) = (Ipv4Addr::new(10, 245, 1, 3), 3000);
-    // From another address: the server tells connections apart by that and the port alone,
-    // whatever way they came.
-    let way = format!("{direct}/32 via 192.168.59.101 src 192.168.59.102");
-    machine.client.ip(&format!("route add {way}"));
-    let balanced = format!("http://{}/", paths::BOND.vip);
-    let plain = format!("http://{direct}:{port}/");
+/// Takes the bond's active link down while requests go to the VIP and, as a control, directly to a
+/// backend over the same bond. No request may fail.
+pub(crate) fn bond_failover_loses_no_request() -> Result<(), Failed> {
+    let network = crate::test_network();
+    let _agent = node_agent::agent_on_all_devices(network);
+    let (backend_ip, port) = (Ipv4Addr::new(10, 245, 1, 3), 3000);
+    // Send direct requests from a different source address. Otherwise they could have the same
+    // source address and port as a load-balanced connection, and collide at the backend.
+    let route = format!("{backend_ip}/32 via 192.168.59.101 src 192.168.59.102");
+    network.client_netns.ip(&format!("route add {route}"));
+    let vip_url = format!("http://{}/", paths::BOND.vip);
+    let direct_url = format!("http://{backend_ip}:{port}/");
     let stop = AtomicBool::new(false);
-    let (lost, lost_plainly) = thread::scope(|scope| {
-        let (stop, on_the_way_out) = (&stop, Stop(&stop));
-        let load = |url| scope.spawn(move || ask_until(machine, url, stop));
-        let (balanced, plain) = (load(&balanced), load(&plain));
-        thread::sleep(WHILE);
-        let cut = machine.cut_active_cable();
-        let deadline = Instant::now() + PATIENCE;
-        while active_cable() == cut && Instant::now() < deadline {
+    let (lost_via_vip, lost_direct) = thread::scope(|scope| {
+        let (stop, stop_guard) = (&stop, StopOnDrop(&stop));
+        let spawn_load = |url| scope.spawn(move || send_requests_until_stopped(network, url, stop));
+        let (vip_load, direct_load) = (spawn_load(&vip_url), spawn_load(&direct_url));
+        thread::sleep(LOAD_DURATION);
+        let failed_link = network.fail_active_bond_link();
+        let deadline = Instant::now() + FAILOVER_TIMEOUT;
+        while active_bond_member() == failed_link && Instant::now() < deadline {
             thread::sleep(Duration::from_millis(20));
         }
-        thread::sleep(WHILE);
-        let now = active_cable();
-        drop(on_the_way_out);
-        let result = (balanced.join().unwrap(), plain.join().unwrap());
-        assert_ne!(now, cut, "the bond goes on by the other cable");
+        thread::sleep(LOAD_DURATION);
+        let active_link = active_bond_member();
+        drop(stop_guard);
+        let result = (vip_load.join().unwrap(), direct_load.join().unwrap());
+        assert_ne!(
+            active_link, failed_link,
+            "the bond did not fail over to its other link"
+        );
         result
     });
-    machine.mend_cables();
-    machine.client.ip(&format!("route delete {way}"));
-    assert_eq!(lost_plainly, 0, "by the bond alone");
-    assert_eq!(lost, 0, "through the balancer");
+    network.restore_bond_links();
+    network.client_netns.ip(&format!("route delete {route}"));
+    assert_eq!(lost_direct, 0, "direct requests to the backend were lost");
+    assert_eq!(lost_via_vip, 0, "requests to the VIP were lost");
     Ok(())
 }
 
-/// Ends the load, also where a check fails meanwhile.
-struct Stop<'a>(&'a AtomicBool);
+/// Guard that stops the load threads when dropped, even if an assertion panics.
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Stop<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
-/// Asks until told to stop; how many requests failed.
-fn ask_until(machine: &Machine, url: &str, stop: &AtomicBool) -> usize {
-    inside(&machine.client, || {
-        let http = Http::per_request(requests::PATIENCE);
-        let (mut asked, mut failed) = (0, 0);
+/// Sends HTTP requests to `url` until `stop` is set. Returns the number of failed requests.
+fn send_requests_until_stopped(network: &TestNetwork, url: &str, stop: &AtomicBool) -> usize {
+    run_in_netns(&network.client_netns, || {
+        let http = HttpClient::without_keep_alive(requests::REQUEST_TIMEOUT);
+        let (mut sent, mut failed) = (0, 0);
         while !stop.load(Ordering::Relaxed) {
-            asked += 1;
+            sent += 1;
             if let Err(error) = http.get(url) {
                 println!("{error}");
                 failed += 1;
             }
         }
-        println!("{url}: {asked} requests, {failed} failed");
-        assert!(asked > 10, "{asked} requests");
+        println!("{url}: {sent} requests, {failed} failed");
+        assert!(sent > 10, "{sent} requests");
         failed
     })
 }

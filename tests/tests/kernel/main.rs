@@ -1,21 +1,22 @@
-//! What only a kernel of our own can show: native XDP in the driver of a network card,
-//! VLANs, bonds, VRFs and SCTP, and what the verifier counts. `cargo xtask test kernel` runs this
-//! program, and the packet tier, in virtual machines with kernels of several series.
+//! Tests that need a dedicated kernel: native XDP in a NIC driver, VLANs, bonds, VRFs, SCTP and the
+//! verifier's instruction counts. `cargo xtask test kernel` runs this program and the packet tests
+//! in virtual machines with several kernel versions.
 //!
-//! The machine has four cards on two hubs, with nothing of the host's network:
+//! The VM has four NICs on two hubs, and no connection to the host's network:
 //!
 //! ```text
-//!  this machine: the node                            namespace: the client
+//!  root namespace: the node                          namespace: the client
 //!  pod a ─┐
 //!  pod b ─┴─ pods (10.245.1.1/24)
 //!            eth0    192.168.57.101/24 ──── hub ──── eth1    192.168.57.1/24
 //!            └ flannel.1  10.245.1.0 ─── VXLAN ───── └ flannel.1  10.245.2.0
 //!            eth2.7  192.168.58.101/24 ──── hub ──── eth3.7  192.168.58.1/24
-//!            bond1   192.168.59.101/24 ─ 2 cables ── switch  192.168.59.1/24
-//!  VRF red ─ leaf    192.168.61.101/24 ── cable ──── spine   192.168.61.1/24
+//!            bond1   192.168.59.101/24 ── 2 veths ── switch  192.168.59.1/24
+//!  VRF red ─ leaf    192.168.61.101/24 ─── veth ──── spine   192.168.61.1/24
 //! ```
 //!
-//! Behind each way the client has another server, at .102, and 10.245.2.2 for VXLAN.
+//! The client namespace also hosts a remote backend for each path: at .102 in the path's subnet,
+//! and at 10.245.2.2 for VXLAN.
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)]
 
 mod devices;
@@ -34,72 +35,88 @@ use std::{process::ExitCode, sync::OnceLock};
 use libtest_mimic::{Arguments, Failed};
 use naru_tests::trials;
 
-use crate::network::Machine;
+use crate::network::TestNetwork;
 
-/// Set by the guest's script. Anywhere else this program would take the machine's own
-/// network cards.
-const GUEST: &str = "NARU_KERNEL_GUEST";
+/// Environment variable that the VM's start script sets. The tests refuse to run without it,
+/// because they would take over the machine's real NICs.
+const GUEST_ENV_VAR: &str = "NARU_KERNEL_GUEST";
 
-/// A case by its name.
-type Case = (&'static str, fn() -> Result<(), Failed>);
+/// A test's name and its function.
+type TestCase = (&'static str, fn() -> Result<(), Failed>);
 
-/// All cases; those that share an agent one after the other.
-const CASES: [Case; 11] = [
-    ("TCP and UDP in turn by native XDP", nic::by_native_xdp),
+/// The default tests, ordered so that tests which share an agent run consecutively.
+const TEST_CASES: [TestCase; 11] = [
     (
-        "the verifier accepts every program with room to spare",
-        verifier::counts,
-    ),
-    ("TCP and UDP in turn by a VLAN", devices::vlan),
-    ("TCP and UDP in turn by a bond", devices::bond),
-    (
-        "TCP and UDP in turn by a card and on through VXLAN",
-        devices::tunnel,
+        "native XDP on a NIC balances TCP and UDP round robin",
+        nic::native_xdp_balances_round_robin,
     ),
     (
-        "TCP and UDP in turn by an IP tunnel without link headers",
-        devices::ipip,
+        "the verifier accepts every program within 90% of its instruction limit",
+        verifier::programs_stay_below_instruction_limit,
     ),
     (
-        "a bond whose active cable is cut loses no request",
-        devices::cut,
+        "TC on a VLAN device balances TCP and UDP round robin",
+        devices::vlan_balances_round_robin,
     ),
     (
-        "associations over SCTP by a card, their checksum as it was sent",
-        sctp::by_card,
+        "TC on a bond device balances TCP and UDP round robin",
+        devices::bond_balances_round_robin,
     ),
-    ("associations over SCTP by a bond", sctp::by_bond),
     (
-        "clients on the node and in its pods are served at their sockets",
-        sockets::clients_on_the_node,
+        "TC balances TCP and UDP round robin when a backend is behind VXLAN",
+        devices::vxlan_balances_round_robin,
     ),
-    ("a router in a VRF learns routes", vrf::a_router_learns),
+    (
+        "TC on an IPIP device (no Ethernet header) balances TCP and UDP round robin",
+        devices::ipip_balances_round_robin,
+    ),
+    (
+        "no request is lost when a bond's active link goes down",
+        devices::bond_failover_loses_no_request,
+    ),
+    (
+        "SCTP associations through a NIC are balanced and keep a valid checksum",
+        sctp::sctp_through_nic_keeps_checksum,
+    ),
+    (
+        "SCTP associations through a bond are balanced and keep a valid checksum",
+        sctp::sctp_through_bond_keeps_checksum,
+    ),
+    (
+        "socket-level load balancing serves clients on the node and in its pods",
+        sockets::socket_lb_serves_node_and_pod_clients,
+    ),
+    (
+        "a BGP peer in a VRF learns the VIP route and establishes BFD",
+        vrf::bgp_peer_in_vrf_learns_vip_route,
+    ),
 ];
 
-/// For `cargo xtask test --all`: an agent of its own, which takes a minute to load its programs.
-const RARE: Case = (
-    "TCP and UDP in turn by generic XDP and filters of clsact",
-    nic::by_generic_xdp,
+/// Test that runs only with `cargo xtask test --all`. It needs a separate agent, which takes a
+/// minute to load its programs.
+const SLOW_TEST_CASE: TestCase = (
+    "generic XDP with clsact filters balances TCP and UDP round robin",
+    nic::generic_xdp_balances_round_robin,
 );
 
 fn main() -> ExitCode {
     let mut arguments = Arguments::from_args();
-    if std::env::var_os(GUEST).is_none() && !arguments.list {
+    if std::env::var_os(GUEST_ENV_VAR).is_none() && !arguments.list {
         eprintln!("this runs in a virtual machine: cargo xtask test kernel");
         return ExitCode::FAILURE;
     }
-    // One agent at a time has the card.
+    // Only one agent at a time can attach to the NIC.
     arguments.test_threads = Some(1);
-    let rare = naru_tests::all().then_some(RARE);
-    let cases = CASES.into_iter().chain(rare);
-    let trials = cases.map(|(name, case)| trials::trial(name, case));
-    let code = trials::run(&arguments, trials.collect());
-    node_agent::end();
+    let slow_case = naru_tests::runs_all_cases().then_some(SLOW_TEST_CASE);
+    let cases = TEST_CASES.into_iter().chain(slow_case);
+    let trials = cases.map(|(name, case)| trials::timed_trial(name, case));
+    let code = trials::run_trials(&arguments, trials.collect());
+    node_agent::stop_running_agent();
     code
 }
 
-/// The network, made by the first case that needs it.
-fn machine() -> &'static Machine {
-    static MACHINE: OnceLock<Machine> = OnceLock::new();
-    MACHINE.get_or_init(Machine::new)
+/// Returns the VM's test network, building it on first use.
+fn test_network() -> &'static TestNetwork {
+    static NETWORK: OnceLock<TestNetwork> = OnceLock::new();
+    NETWORK.get_or_init(TestNetwork::new)
 }

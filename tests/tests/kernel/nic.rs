@@ -1,48 +1,52 @@
-//! A network card whose driver has XDP.
+//! Tests load balancing on a NIC whose driver supports XDP.
 
 use libtest_mimic::Failed;
 
 use crate::{
-    network::{self, Machine},
+    network::{self, TestNetwork},
     node_agent::{self, NodeAgent},
-    paths::CARD,
+    paths::NIC,
     requests,
 };
 
-/// Both attached as they are where nothing better is to be had.
-pub(crate) fn by_generic_xdp() -> Result<(), Failed> {
-    let machine = crate::machine();
+/// Tests the fallback attach modes: generic XDP instead of native XDP, and clsact instead of TCX.
+pub(crate) fn generic_xdp_balances_round_robin() -> Result<(), Failed> {
+    let network = crate::test_network();
     let args = ["--attach", "generic", "--tc", "clsact"];
-    let agent = node_agent::on_card(machine, &args);
-    let attachment = agent.attachment(&machine.uplink);
-    assert_eq!(attachment["native"], false, "{}", agent.log());
-    assert_eq!(attachment["tc"], "clsact", "{}", agent.log());
-    in_turn(machine, &agent);
-    assert!(agent.packets("tc-ingress", "forward_nat") >= 8);
+    let agent = node_agent::agent_on_nic(network, &args);
+    let attachment = agent.attachment_status(&network.uplink);
+    assert_eq!(attachment["native"], false, "{}", agent.read_log());
+    assert_eq!(attachment["tc"], "clsact", "{}", agent.read_log());
+    assert_balances_round_robin(network, &agent);
+    assert!(agent.packet_count("tc-ingress", "forward_nat") >= 8);
     Ok(())
 }
 
-pub(crate) fn by_native_xdp() -> Result<(), Failed> {
-    let machine = crate::machine();
-    let agent = node_agent::on_all(machine);
-    let attachment = agent.attachment(&machine.uplink);
-    assert_eq!(attachment["native"], true, "{}", agent.log());
-    let tc = network::tc_of_this_kernel();
-    assert_eq!(attachment["tc"], tc, "{}", agent.log());
-    let before = agent.packets("xdp", "forward_nat");
-    in_turn(machine, &agent);
-    let forwarded = agent.packets("xdp", "forward_nat") - before;
-    // Four connections by TCP and four questions by UDP, back out of the same card.
-    assert!(forwarded >= 8, "XDP sent {forwarded} packets by the card");
-    assert!(agent.packets("xdp", "reply_nat") >= 8);
+pub(crate) fn native_xdp_balances_round_robin() -> Result<(), Failed> {
+    let network = crate::test_network();
+    let agent = node_agent::agent_on_all_devices(network);
+    let attachment = agent.attachment_status(&network.uplink);
+    assert_eq!(attachment["native"], true, "{}", agent.read_log());
+    let tc = network::expected_tc_attach_mode();
+    assert_eq!(attachment["tc"], tc, "{}", agent.read_log());
+    let before = agent.packet_count("xdp", "forward_nat");
+    assert_balances_round_robin(network, &agent);
+    let forwarded = agent.packet_count("xdp", "forward_nat") - before;
+    // Four TCP connections and four UDP queries go to the remote backend through the same NIC.
+    assert!(
+        forwarded >= 8,
+        "XDP sent {forwarded} packets through the NIC"
+    );
+    assert!(agent.packet_count("xdp", "reply_nat") >= 8);
     Ok(())
 }
 
-fn in_turn(machine: &Machine, agent: &NodeAgent) {
-    // The first packet to a neighbour that is not known waits for ARP; its turn counts.
-    requests::by_tcp(machine, &CARD, 1);
-    requests::in_turn(&CARD, &requests::by_tcp(machine, &CARD, 12));
-    requests::in_turn(&CARD, &requests::by_udp(machine, &CARD, 12));
-    assert!(agent.packets("tc-egress", "reply_local") >= 16);
-    agent.assert_no_warnings();
+fn assert_balances_round_robin(network: &TestNetwork, agent: &NodeAgent) {
+    // Warm up: the first packet to an unresolved neighbour waits for ARP, and advances the
+    // round-robin counter.
+    requests::send_tcp_requests(network, &NIC, 1);
+    requests::assert_round_robin(&NIC, &requests::send_tcp_requests(network, &NIC, 12));
+    requests::assert_round_robin(&NIC, &requests::send_udp_queries(network, &NIC, 12));
+    assert!(agent.packet_count("tc-egress", "reply_local") >= 16);
+    agent.assert_no_unexpected_warnings();
 }

@@ -1,4 +1,4 @@
-//! The real agent on the guest's devices.
+//! Runs the real agent on the VM's network devices.
 
 use std::{
     fs::{self, File},
@@ -17,30 +17,31 @@ use naru::control::{
 use serde_json::Value;
 
 use crate::{
-    network::{self, Machine, PATIENCE, binary},
+    network::{self, EMULATION_TIMEOUT, TestNetwork, binary_path_from_env},
     paths,
 };
 
-const PINS: &str = "/sys/fs/bpf/naru-kernel";
-const STATE: &str = "/run/naru-kernel";
-const LOG: &str = "/run/naru-kernel.log";
-const CONFIGURATION: &str = "/run/naru-kernel.yaml";
-/// The cgroup whose processes are served at their sockets.
+const PIN_DIR: &str = "/sys/fs/bpf/naru-kernel";
+const STATE_DIR: &str = "/run/naru-kernel";
+const LOG_FILE: &str = "/run/naru-kernel.log";
+const CONFIG_FILE: &str = "/run/naru-kernel.yaml";
+/// The cgroup whose processes get socket-level load balancing.
 pub(crate) const CGROUP: &str = "/sys/fs/cgroup/node";
 
-/// Loading the programs takes long on an emulated processor: what can, shares an agent.
-static RUNNING: Mutex<Option<NodeAgent>> = Mutex::new(None);
+/// The running agent. Tests share it where possible, because loading its programs is slow on an
+/// emulated CPU.
+static RUNNING_AGENT: Mutex<Option<NodeAgent>> = Mutex::new(None);
 
-/// An agent; dropped, it ends, and its programs are taken off the devices.
+/// An agent process. Dropping it kills the process and detaches its BPF programs.
 pub(crate) struct NodeAgent {
     args: Vec<String>,
     process: Child,
 }
 
-/// The agent that runs. There is one at a time.
-pub(crate) struct Running(MutexGuard<'static, Option<NodeAgent>>);
+/// Exclusive access to the running agent. Only one agent runs at a time.
+pub(crate) struct AgentGuard(MutexGuard<'static, Option<NodeAgent>>);
 
-impl Deref for Running {
+impl Deref for AgentGuard {
     type Target = NodeAgent;
 
     fn deref(&self) -> &NodeAgent {
@@ -48,75 +49,80 @@ impl Deref for Running {
     }
 }
 
-/// An agent on the card alone, with further arguments.
-pub(crate) fn on_card(machine: &Machine, args: &[&str]) -> Running {
-    let vip = paths::CARD.vip;
-    let mut all = vec!["--interface".to_owned(), machine.uplink.clone()];
+/// Returns an agent that is attached only to the primary NIC, started with the extra arguments
+/// `args`.
+pub(crate) fn agent_on_nic(network: &TestNetwork, args: &[&str]) -> AgentGuard {
+    let vip = paths::NIC.vip;
+    let mut all_args = vec!["--interface".to_owned(), network.uplink.clone()];
     for vip in [format!("{vip}:80"), format!("{vip}:80/udp")] {
-        all.extend(["--vip".to_owned(), vip]);
+        all_args.extend(["--vip".to_owned(), vip]);
     }
-    for (_, address) in paths::CARD.servers {
-        all.extend(["--backend".to_owned(), address.to_owned()]);
+    for (_, address) in paths::NIC.backends {
+        all_args.extend(["--backend".to_owned(), address.to_owned()]);
     }
-    all.extend(args.iter().map(|&arg| arg.to_owned()));
-    with(all)
+    all_args.extend(args.iter().map(|&arg| arg.to_owned()));
+    reuse_or_start_agent(all_args)
 }
 
-/// An agent on every device, for all sites and for the processes of the cgroup.
-pub(crate) fn on_all(machine: &Machine) -> Running {
-    fs::write(CONFIGURATION, paths::configuration()).unwrap();
+/// Returns an agent that is attached to every test device and the cgroup, and serves all test VIPs.
+pub(crate) fn agent_on_all_devices(network: &TestNetwork) -> AgentGuard {
+    fs::write(CONFIG_FILE, paths::agent_config_yaml()).unwrap();
     fs::create_dir_all(CGROUP).unwrap();
-    let mut args = vec!["--config", CONFIGURATION, "--cgroup", CGROUP];
+    let mut args = vec!["--config", CONFIG_FILE, "--cgroup", CGROUP];
     for name in [
-        &machine.uplink,
-        &machine.vlan,
-        network::BOND,
-        network::TUNNEL,
-        network::IPIP,
+        &network.uplink,
+        &network.vlan_device,
+        network::BOND_DEVICE,
+        network::VXLAN_DEVICE,
+        network::IPIP_DEVICE,
     ] {
         args.extend(["--interface", name]);
     }
-    with(args.into_iter().map(Into::into).collect())
+    reuse_or_start_agent(args.into_iter().map(Into::into).collect())
 }
 
-/// An agent with these arguments: the one that runs, where it has them, else a new one.
-fn with(args: Vec<String>) -> Running {
-    let mut running = RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
+/// Returns the running agent if it was started with `args`. Otherwise replaces it with a new agent.
+fn reuse_or_start_agent(args: Vec<String>) -> AgentGuard {
+    let mut running = RUNNING_AGENT.lock().unwrap_or_else(PoisonError::into_inner);
     if running.as_ref().is_none_or(|agent| agent.args != args) {
         if let Some(agent) = running.take() {
-            agent.end();
+            agent.stop_and_detach();
         }
         *running = Some(NodeAgent::start(args));
     }
-    Running(running)
+    AgentGuard(running)
 }
 
-/// Ends the agent that runs, if one does.
-pub(crate) fn end() {
-    let mut running = RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
+/// Stops the running agent, if there is one.
+pub(crate) fn stop_running_agent() {
+    let mut running = RUNNING_AGENT.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(agent) = running.take() {
-        agent.end();
+        agent.stop_and_detach();
     }
 }
 
 // === impl NodeAgent ===
 
 impl NodeAgent {
-    /// None but those that are due: the services have mode `nat`, and the router runs in one case only.
-    pub(crate) fn assert_no_warnings(&self) {
-        let status = self.status();
+    /// Asserts that the agent reports only the two expected warnings: BGP-advertised services use
+    /// mode `nat`, and the BGP peer is down outside the VRF test.
+    pub(crate) fn assert_no_unexpected_warnings(&self) {
+        let status = self.fetch_status();
         for warning in status["warnings"].as_array().unwrap() {
             let text = warning.to_string();
-            let due = ["has mode nat, and routers are told", "is down, so it sends"];
-            assert!(due.iter().any(|it| text.contains(it)), "{warning}");
+            let expected = ["has mode nat, and routers are told", "is down, so it sends"];
+            assert!(
+                expected.iter().any(|phrase| text.contains(phrase)),
+                "{warning}"
+            );
         }
     }
 
-    /// Starts it, and waits until it answers for all addresses.
+    /// Starts an agent and waits until it has claimed all of its VIPs.
     fn start(args: Vec<String>) -> Self {
-        fs::create_dir_all(STATE).unwrap();
-        let log = File::create(LOG).unwrap();
-        let process = naru()
+        fs::create_dir_all(STATE_DIR).unwrap();
+        let log = File::create(LOG_FILE).unwrap();
+        let process = naru_command()
             .args(["agent", "--max-flows", "16384"])
             .args(&args)
             .stdin(Stdio::null())
@@ -125,61 +131,70 @@ impl NodeAgent {
             .spawn()
             .unwrap();
         let mut agent = Self { args, process };
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + EMULATION_TIMEOUT;
         loop {
-            let claimed = status().ok().map(|status| status["announced"].clone());
+            let claimed = request_status()
+                .ok()
+                .map(|status| status["announced"].clone());
             let claimed = claimed.as_ref().and_then(Value::as_array);
-            // Nobody asks for an address by a tunnel without ARP.
-            let said = |it: &Value| {
-                let state = it["state"].as_str().unwrap_or_default();
+            // A VIP on a tunnel device without ARP is ready in the state "silent".
+            let is_ready = |vip: &Value| {
+                let state = vip["state"].as_str().unwrap_or_default();
                 state == "answering" || state.starts_with("silent")
             };
-            if claimed.is_some_and(|all| !all.is_empty() && all.iter().all(said)) {
+            if claimed.is_some_and(|vips| !vips.is_empty() && vips.iter().all(is_ready)) {
                 return agent;
             }
-            let ended = agent.process.try_wait().unwrap();
-            assert!(ended.is_none(), "the agent ended:\n{}", agent.log());
-            let late = Instant::now() > deadline;
-            assert!(!late, "the agent is not ready:\n{}", agent.log());
+            let exit_status = agent.process.try_wait().unwrap();
+            assert!(
+                exit_status.is_none(),
+                "the agent exited:\n{}",
+                agent.read_log()
+            );
+            let timed_out = Instant::now() > deadline;
+            assert!(!timed_out, "the agent is not ready:\n{}", agent.read_log());
             thread::sleep(Duration::from_secs(1));
         }
     }
 
-    pub(crate) fn status(&self) -> Value {
-        status().unwrap_or_else(|error| panic!("{error}\n{}", self.log()))
+    pub(crate) fn fetch_status(&self) -> Value {
+        request_status().unwrap_or_else(|error| panic!("{error}\n{}", self.read_log()))
     }
 
-    /// How it is attached to an interface.
-    pub(crate) fn attachment(&self, interface: &str) -> Value {
-        let status = self.status();
+    /// Returns the entry of the agent's status that describes how it is attached to `interface`.
+    pub(crate) fn attachment_status(&self, interface: &str) -> Value {
+        let status = self.fetch_status();
         let mut rows = status["attachments"].as_array().unwrap().iter();
         let row = rows.find(|row| row["interface"] == interface);
-        row.unwrap_or_else(|| panic!("not on {interface}: {status}"))
+        row.unwrap_or_else(|| panic!("not attached to {interface}: {status}"))
             .clone()
     }
 
-    /// How often a verdict was given at a hook.
-    pub(crate) fn packets(&self, hook: &str, verdict: &str) -> u64 {
-        let status = self.status();
+    /// Returns the number of packets that got `verdict` at `hook`.
+    pub(crate) fn packet_count(&self, hook: &str, verdict: &str) -> u64 {
+        let status = self.fetch_status();
         let rows = status["verdicts"].as_array().unwrap();
         rows.iter()
             .find(|row| row["hook"] == hook && row["verdict"] == verdict)
             .map_or(0, |row| row["packets"].as_u64().unwrap())
     }
 
-    /// What it has logged.
-    pub(crate) fn log(&self) -> String {
-        fs::read_to_string(LOG).unwrap_or_default()
+    /// Returns the agent's log output so far.
+    pub(crate) fn read_log(&self) -> String {
+        fs::read_to_string(LOG_FILE).unwrap_or_default()
     }
 
-    /// Ends it and takes everything off the devices, which must succeed.
-    fn end(mut self) {
+    /// Kills the agent, and asserts that `naru detach` succeeds and removes all pinned objects.
+    fn stop_and_detach(mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
-        let output = naru().arg("detach").output().unwrap();
+        let output = naru_command().arg("detach").output().unwrap();
         let text = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "naru detach: {text}");
-        assert!(!Path::new(PINS).exists(), "pins are left");
+        assert!(
+            !Path::new(PIN_DIR).exists(),
+            "pinned objects remain after naru detach"
+        );
     }
 }
 
@@ -187,19 +202,20 @@ impl Drop for NodeAgent {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
-        let _ = naru().arg("detach").output();
+        let _ = naru_command().arg("detach").output();
     }
 }
 
-fn naru() -> Command {
-    let mut command = Command::new(binary("NARU_BIN"));
-    command.args(["--pin-dir", PINS, "--state-dir", STATE]);
+fn naru_command() -> Command {
+    let mut command = Command::new(binary_path_from_env("NARU_BIN"));
+    command.args(["--pin-dir", PIN_DIR, "--state-dir", STATE_DIR]);
     command
 }
 
-/// As `naru status` asks, which takes an emulated processor a second to start.
-fn status() -> Result<Value, ClientError> {
-    match client::call(Path::new(STATE), &Request::Status)? {
+/// Requests the agent's status over the control socket. Running `naru status` would take a second
+/// on an emulated CPU.
+fn request_status() -> Result<Value, ClientError> {
+    match client::send_request(Path::new(STATE_DIR), &Request::Status)? {
         Reply::Status(status) => Ok(serde_json::to_value(status).unwrap()),
         other => panic!("{other:?}"),
     }

@@ -1,4 +1,4 @@
-//! What the client asks, and the turns that the answers must show.
+//! Sends client requests to a VIP and checks which backends answer them.
 
 use std::{
     collections::BTreeSet,
@@ -8,39 +8,50 @@ use std::{
 };
 
 use crate::{
-    network::{Machine, inside},
-    paths::Site,
+    network::{TestNetwork, run_in_netns},
+    paths::TestPath,
 };
 
-/// Longer than a segment takes to be sent again.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(15);
+/// Timeout of one request. It is long enough for a TCP retransmission.
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// So many requests on connections of their own: the servers that answered.
-pub(crate) fn by_tcp(machine: &Machine, site: &Site, count: usize) -> Vec<String> {
-    inside(&machine.client, || {
-        let url = format!("http://{}/", site.vip);
+/// Sends `count` HTTP requests, each on a new connection. Returns the names of the backends that
+/// answered.
+pub(crate) fn send_tcp_requests(
+    network: &TestNetwork,
+    path: &TestPath,
+    count: usize,
+) -> Vec<String> {
+    run_in_netns(&network.client_netns, || {
+        let url = format!("http://{}/", path.vip);
         (0..count)
-            .map(|_| naru_lab::http_get(&url, PATIENCE).unwrap().pod)
+            .map(|_| naru_lab::http_get(&url, REQUEST_TIMEOUT).unwrap().pod)
             .collect()
     })
 }
 
-/// So many questions from ports of their own: the servers that answered.
-pub(crate) fn by_udp(machine: &Machine, site: &Site, count: usize) -> Vec<String> {
-    inside(&machine.client, || {
-        (0..count).map(|_| question(site, true)).collect()
+/// Sends `count` UDP queries, each from a new source port. Returns the names of the backends that
+/// answered.
+pub(crate) fn send_udp_queries(
+    network: &TestNetwork,
+    path: &TestPath,
+    count: usize,
+) -> Vec<String> {
+    run_in_netns(&network.client_netns, || {
+        (0..count).map(|_| send_udp_query(path, true)).collect()
     })
 }
 
-/// One question, by a socket that is connected or not: who answers, as the site's address.
-pub(crate) fn question(site: &Site, connected: bool) -> String {
-    // A port that none had before: who asks again by one within half a minute is sent to the same
-    // server, out of turn.
-    static NEXT: AtomicU16 = AtomicU16::new(20_000);
-    let port = NEXT.fetch_add(1, Ordering::Relaxed);
+/// Sends one UDP query from a connected or unconnected socket, and asserts that the reply comes
+/// from the VIP. Returns the name of the backend that answered.
+pub(crate) fn send_udp_query(path: &TestPath, connected: bool) -> String {
+    // Use a new source port each time. A port that is reused within 30 s matches the old flow and
+    // skips the round robin.
+    static NEXT_PORT: AtomicU16 = AtomicU16::new(20_000);
+    let port = NEXT_PORT.fetch_add(1, Ordering::Relaxed);
     let socket = UdpSocket::bind(("0.0.0.0", port)).unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
-    let vip = SocketAddr::from((site.vip, 80));
+    socket.set_read_timeout(Some(REQUEST_TIMEOUT)).unwrap();
+    let vip = SocketAddr::from((path.vip, 80));
     if connected {
         socket.connect(vip).unwrap();
         assert_eq!(socket.peer_addr().unwrap(), vip);
@@ -48,26 +59,26 @@ pub(crate) fn question(site: &Site, connected: bool) -> String {
     } else {
         socket.send_to(b"who?", vip).unwrap();
     }
-    let mut answer = [0; 64];
-    let (length, from) = socket.recv_from(&mut answer).unwrap();
+    let mut reply = [0; 64];
+    let (length, from) = socket.recv_from(&mut reply).unwrap();
     assert_eq!(from, vip);
-    String::from_utf8_lossy(&answer[..length]).into_owned()
+    String::from_utf8_lossy(&reply[..length]).into_owned()
 }
 
-/// Checks that the servers took turns, each as often as any other.
+/// Asserts that `backends` cycles through all backends of `path` in a fixed order.
 #[track_caller]
-pub(crate) fn in_turn(site: &Site, answers: &[String]) {
-    let round: Vec<_> = answers.iter().take(site.servers.len()).collect();
-    for (at, answer) in answers.iter().enumerate() {
-        assert_eq!(answer, round[at % round.len()], "{answers:?}");
+pub(crate) fn assert_round_robin(path: &TestPath, backends: &[String]) {
+    let round: Vec<_> = backends.iter().take(path.backends.len()).collect();
+    for (index, backend) in backends.iter().enumerate() {
+        assert_eq!(backend, round[index % round.len()], "{backends:?}");
     }
-    everyone(site, answers);
+    assert_all_backends_answered(path, backends);
 }
 
-/// Checks that every server has answered, and nobody else.
+/// Asserts that `backends` contains every backend of `path` and no other name.
 #[track_caller]
-pub(crate) fn everyone(site: &Site, answers: &[String]) {
-    let named: BTreeSet<&str> = answers.iter().map(String::as_str).collect();
-    let all = site.servers.map(|(name, _)| name);
-    assert_eq!(named, BTreeSet::from(all), "{answers:?}");
+pub(crate) fn assert_all_backends_answered(path: &TestPath, backends: &[String]) {
+    let actual: BTreeSet<&str> = backends.iter().map(String::as_str).collect();
+    let expected = path.backends.map(|(name, _)| name);
+    assert_eq!(actual, BTreeSet::from(expected), "{backends:?}");
 }

@@ -1,5 +1,5 @@
-//! Associations over SCTP. Its checksum, a CRC, covers the ports and not the addresses:
-//! it must arrive as it was sent, which the receiving kernel checks.
+//! Tests SCTP load balancing. The SCTP checksum is a CRC that covers the ports but not the
+//! addresses, so it must arrive unchanged. The receiving kernel verifies it.
 
 use std::{
     fs,
@@ -14,109 +14,132 @@ use naru_tests::Netns;
 use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::{
-    network::{Machine, inside},
+    network::{TestNetwork, run_in_netns},
     node_agent,
-    paths::{self, SCTP_PORT, SCTP_SERVERS, Site},
+    paths::{self, SCTP_BACKENDS, SCTP_PORT, TestPath},
     requests,
 };
 
-/// The number of the protocol.
-const SCTP: i32 = 132;
-/// The client's own address by the card: bound to it alone, it tells the server of no other.
-const BY_CARD: Ipv4Addr = Ipv4Addr::new(192, 168, 57, 1);
-/// The same by the bond.
-const BY_BOND: Ipv4Addr = Ipv4Addr::new(192, 168, 59, 1);
-/// What is sent: more than fits into a packet.
-const LENGTH: usize = 20_000;
+/// The IP protocol number of SCTP.
+const IPPROTO_SCTP: i32 = 132;
+/// The client's address on the NIC's subnet. Binding to it keeps SCTP from advertising the client's
+/// other addresses to the server.
+const CLIENT_IP_ON_NIC: Ipv4Addr = Ipv4Addr::new(192, 168, 57, 1);
+/// The client's address on the bond's subnet.
+const CLIENT_IP_ON_BOND: Ipv4Addr = Ipv4Addr::new(192, 168, 59, 1);
+/// Length of the test message in bytes. It spans several packets.
+const MESSAGE_LEN: usize = 20_000;
 
-pub(crate) fn by_card() -> Result<(), Failed> {
-    let machine = crate::machine();
-    associate(machine, BY_CARD, &paths::CARD, "xdp");
-    let before = checksum_errors(machine);
-    // So these kernels do check: what is wrong when it is sent is wrong when it arrives.
-    inside(&machine.client, || (0..2).for_each(send_broken));
-    let deadline = std::time::Instant::now() + requests::PATIENCE;
+pub(crate) fn sctp_through_nic_keeps_checksum() -> Result<(), Failed> {
+    let network = crate::test_network();
+    assert_associations_are_balanced(network, CLIENT_IP_ON_NIC, &paths::NIC, "xdp");
+    let before = checksum_error_counts(network);
+    // Control: prove that the backends verify checksums, by sending each a packet with a wrong one.
+    run_in_netns(&network.client_netns, || {
+        (0..2).for_each(send_init_with_bad_checksum)
+    });
+    let deadline = std::time::Instant::now() + requests::REQUEST_TIMEOUT;
     let expected = before.map(|count| count + 1);
-    while checksum_errors(machine) != expected {
-        let late = std::time::Instant::now() > deadline;
-        assert!(!late, "errors: {:?}", checksum_errors(machine));
+    while checksum_error_counts(network) != expected {
+        let timed_out = std::time::Instant::now() > deadline;
+        assert!(!timed_out, "errors: {:?}", checksum_error_counts(network));
         thread::sleep(std::time::Duration::from_millis(50));
     }
     Ok(())
 }
 
-pub(crate) fn by_bond() -> Result<(), Failed> {
-    associate(crate::machine(), BY_BOND, &paths::BOND, "tc-ingress");
+pub(crate) fn sctp_through_bond_keeps_checksum() -> Result<(), Failed> {
+    assert_associations_are_balanced(
+        crate::test_network(),
+        CLIENT_IP_ON_BOND,
+        &paths::BOND,
+        "tc-ingress",
+    );
     Ok(())
 }
 
-/// Four associations by a way, of which a hook forwards those to the server elsewhere.
-fn associate(machine: &'static Machine, client: Ipv4Addr, site: &Site, hook: &str) {
-    let agent = node_agent::on_all(machine);
-    serve(machine);
-    let errors = checksum_errors(machine);
-    let count = |hook, verdict| agent.packets(hook, verdict);
+/// Opens four associations over `path`. Asserts that they alternate between the backends without
+/// checksum errors, and that `hook` forwards those for the remote backend.
+fn assert_associations_are_balanced(
+    network: &'static TestNetwork,
+    client: Ipv4Addr,
+    path: &TestPath,
+    hook: &str,
+) {
+    let agent = node_agent::agent_on_all_devices(network);
+    start_echo_servers(network);
+    let errors = checksum_error_counts(network);
+    let count = |hook, verdict| agent.packet_count(hook, verdict);
     let before = [
         count(hook, "forward_nat"),
         count("tc-egress", "reply_local"),
     ];
-    let ask = |_| ask(client, site.vip);
-    let answers: Vec<_> = inside(&machine.client, || (0..4).map(ask).collect());
-    let names = SCTP_SERVERS.map(|(name, _)| name.to_owned());
-    assert_eq!(answers[..2], answers[2..], "{answers:?}");
+    let request = |_| send_echo_request(client, path.vip);
+    let backends: Vec<_> = run_in_netns(&network.client_netns, || (0..4).map(request).collect());
+    let names = SCTP_BACKENDS.map(|(name, _)| name.to_owned());
+    assert_eq!(backends[..2], backends[2..], "{backends:?}");
     assert!(
-        names.iter().all(|name| answers.contains(name)),
-        "{answers:?}"
+        names.iter().all(|name| backends.contains(name)),
+        "{backends:?}"
     );
     assert!(count(hook, "forward_nat") > before[0] + 8);
     assert!(count("tc-egress", "reply_local") > before[1] + 8);
-    assert_eq!(checksum_errors(machine), errors);
+    assert_eq!(checksum_error_counts(network), errors);
 }
 
-/// Starts the servers; they run until the machine ends.
-fn serve(machine: &'static Machine) {
+/// Starts the SCTP echo servers on first use. They run until the VM shuts down.
+fn start_echo_servers(network: &'static TestNetwork) {
     static STARTED: OnceLock<()> = OnceLock::new();
     STARTED.get_or_init(|| {
-        for ((name, address), namespace) in SCTP_SERVERS.into_iter().zip(namespaces(machine)) {
-            let listener = inside(namespace, || {
-                let socket = socket(Type::STREAM);
-                socket.bind(&at(address, SCTP_PORT)).unwrap();
+        for ((name, address), namespace) in
+            SCTP_BACKENDS.into_iter().zip(backend_namespaces(network))
+        {
+            let listener = run_in_netns(namespace, || {
+                let socket = new_sctp_socket(Type::STREAM);
+                socket.bind(&socket_address(address, SCTP_PORT)).unwrap();
                 socket.listen(16).unwrap();
                 socket
             });
             thread::spawn(move || {
                 while let Ok((socket, _)) = listener.accept() {
-                    // Who hangs up early has nothing to be told.
-                    let _ = answer(socket, name);
+                    // Ignore errors from clients that disconnect early.
+                    let _ = echo_message(socket, name);
                 }
             });
         }
     });
 }
 
-/// Where the servers are, in their order.
-fn namespaces(machine: &Machine) -> [&Netns; 2] {
-    [machine.pod(), &machine.client]
+/// Returns the network namespaces of the SCTP backends, in the order of `SCTP_BACKENDS`.
+fn backend_namespaces(network: &TestNetwork) -> [&Netns; 2] {
+    [network.first_pod_netns(), &network.client_netns]
 }
 
-/// Reads all, and sends the name and all of it back.
-fn answer(mut socket: Socket, name: &str) -> std::io::Result<()> {
-    let mut received = vec![0; LENGTH];
+/// Reads one message, and replies with the server's name followed by that message.
+fn echo_message(mut socket: Socket, name: &str) -> std::io::Result<()> {
+    let mut received = vec![0; MESSAGE_LEN];
     socket.read_exact(&mut received)?;
     socket.write_all(format!("{name}\n").as_bytes())?;
     socket.write_all(&received)?;
-    // Until the other side has had it.
+    // Keep the association open until the client has read the reply and closed it.
     socket.read(&mut [0]).map(drop)
 }
 
-/// One association: who answered.
-fn ask(client: Ipv4Addr, vip: Ipv4Addr) -> String {
-    let mut socket = socket(Type::STREAM);
-    socket.set_read_timeout(Some(requests::PATIENCE)).unwrap();
-    socket.bind(&at(client, 0)).unwrap();
-    let vip = at(vip, SCTP_PORT);
-    socket.connect_timeout(&vip, requests::PATIENCE).unwrap();
-    let sent: Vec<u8> = (0..LENGTH).map(|index| (index * 7 % 251) as u8).collect();
+/// Opens an association to `vip` and checks that a message is echoed. Returns the name of the
+/// backend.
+fn send_echo_request(client: Ipv4Addr, vip: Ipv4Addr) -> String {
+    let mut socket = new_sctp_socket(Type::STREAM);
+    socket
+        .set_read_timeout(Some(requests::REQUEST_TIMEOUT))
+        .unwrap();
+    socket.bind(&socket_address(client, 0)).unwrap();
+    let vip = socket_address(vip, SCTP_PORT);
+    socket
+        .connect_timeout(&vip, requests::REQUEST_TIMEOUT)
+        .unwrap();
+    let sent: Vec<u8> = (0..MESSAGE_LEN)
+        .map(|index| (index * 7 % 251) as u8)
+        .collect();
     socket.write_all(&sent).unwrap();
     let mut name = Vec::new();
     loop {
@@ -127,31 +150,36 @@ fn ask(client: Ipv4Addr, vip: Ipv4Addr) -> String {
             [byte] => name.push(byte),
         }
     }
-    let mut back = vec![0; LENGTH];
-    socket.read_exact(&mut back).unwrap();
-    assert!(back == sent, "what comes back is not what was sent");
+    let mut echoed = vec![0; MESSAGE_LEN];
+    socket.read_exact(&mut echoed).unwrap();
+    assert!(
+        echoed == sent,
+        "the echoed message differs from the sent one"
+    );
     String::from_utf8(name).unwrap()
 }
 
-/// Sends an INIT (RFC 9260, section 3.3.2) with a checksum that is none.
-fn send_broken(number: u16) {
+/// Sends an SCTP INIT (RFC 9260, section 3.3.2) with an invalid checksum to the VIP.
+fn send_init_with_bad_checksum(port_offset: u16) {
     let mut packet = Vec::new();
-    packet.extend((4000 + number).to_be_bytes());
+    packet.extend((4000 + port_offset).to_be_bytes());
     packet.extend(SCTP_PORT.to_be_bytes());
-    // No verification tag yet, and no checksum.
+    // The verification tag and the checksum are both zero.
     packet.extend([0; 8]);
     packet.extend([1, 0, 0, 20]);
-    // Tag, window, streams out and in, first number.
+    // Initiate tag, receiver window, outbound and inbound streams, initial TSN.
     packet.extend([0, 0, 0, 1, 0, 1, 0, 0, 0, 1, 0, 1, 0, 0, 0, 1]);
-    let socket = socket(Type::RAW);
-    socket.bind(&at(BY_CARD, 0)).unwrap();
-    socket.send_to(&packet, &at(paths::CARD.vip, 0)).unwrap();
+    let socket = new_sctp_socket(Type::RAW);
+    socket.bind(&socket_address(CLIENT_IP_ON_NIC, 0)).unwrap();
+    socket
+        .send_to(&packet, &socket_address(paths::NIC.vip, 0))
+        .unwrap();
 }
 
-/// Packets that the servers' kernels found to have a wrong checksum.
-fn checksum_errors(machine: &Machine) -> [u64; 2] {
-    namespaces(machine).map(|namespace| {
-        let text = inside(namespace, || {
+/// Returns the `SctpChecksumErrors` counter of each backend's network namespace.
+fn checksum_error_counts(network: &TestNetwork) -> [u64; 2] {
+    backend_namespaces(network).map(|namespace| {
+        let text = run_in_netns(namespace, || {
             fs::read_to_string("/proc/thread-self/net/sctp/snmp").unwrap()
         });
         let count = text
@@ -161,10 +189,15 @@ fn checksum_errors(machine: &Machine) -> [u64; 2] {
     })
 }
 
-fn socket(kind: Type) -> Socket {
-    Socket::new(Domain::IPV4, kind, Some(Protocol::from(SCTP))).expect("the module sctp")
+fn new_sctp_socket(socket_type: Type) -> Socket {
+    Socket::new(
+        Domain::IPV4,
+        socket_type,
+        Some(Protocol::from(IPPROTO_SCTP)),
+    )
+    .expect("the sctp kernel module is loaded")
 }
 
-fn at(address: Ipv4Addr, port: u16) -> socket2::SockAddr {
+fn socket_address(address: Ipv4Addr, port: u16) -> socket2::SockAddr {
     SocketAddr::from((address, port)).into()
 }

@@ -1,4 +1,4 @@
-//! The node's own processes and those in its pods, served at their sockets.
+//! Tests socket-level load balancing for processes on the node and in its pods.
 
 use std::{
     fs,
@@ -9,69 +9,78 @@ use std::{
 use libtest_mimic::Failed;
 
 use crate::{
-    network::inside,
+    network::run_in_netns,
     node_agent::{self, CGROUP},
-    paths::CARD,
+    paths::NIC,
     requests,
 };
 
-const ROOT: &str = "/sys/fs/cgroup";
+const ROOT_CGROUP: &str = "/sys/fs/cgroup";
 
-/// This process in the cgroup that is served; dropped, it is back at the root, where the
-/// client of all other cases is.
-struct Served;
+/// Guard that keeps this process in the cgroup with socket-level load balancing. Dropping it moves
+/// the process back to the root cgroup, which the other tests require.
+struct CgroupGuard;
 
-impl Served {
-    fn begin() -> Self {
-        join(CGROUP);
+impl CgroupGuard {
+    fn enter() -> Self {
+        join_cgroup(CGROUP);
         Self
     }
 }
 
-impl Drop for Served {
+impl Drop for CgroupGuard {
     fn drop(&mut self) {
-        join(ROOT);
+        join_cgroup(ROOT_CGROUP);
     }
 }
 
-fn join(cgroup: &str) {
+fn join_cgroup(cgroup: &str) {
     fs::write(format!("{cgroup}/cgroup.procs"), "0").unwrap();
 }
 
-pub(crate) fn clients_on_the_node() -> Result<(), Failed> {
-    let machine = crate::machine();
-    let agent = node_agent::on_all(machine);
-    assert_eq!(agent.status()["cgroup"], CGROUP);
-    let _served = Served::begin();
-    let by_udp = |connected| {
+pub(crate) fn socket_lb_serves_node_and_pod_clients() -> Result<(), Failed> {
+    let network = crate::test_network();
+    let agent = node_agent::agent_on_all_devices(network);
+    assert_eq!(agent.fetch_status()["cgroup"], CGROUP);
+    let _cgroup_guard = CgroupGuard::enter();
+    let send_udp_queries = |connected| {
         (0..6)
-            .map(|_| requests::question(&CARD, connected))
+            .map(|_| requests::send_udp_query(&NIC, connected))
             .collect()
     };
-    let by_every_way = || [by_tcp(), by_udp(true), by_udp(false)];
-    for answers in by_every_way() {
-        requests::everyone(&CARD, &answers);
+    let send_with_all_socket_types = || {
+        [
+            send_tcp_requests(),
+            send_udp_queries(true),
+            send_udp_queries(false),
+        ]
+    };
+    for backends in send_with_all_socket_types() {
+        requests::assert_all_backends_answered(&NIC, &backends);
     }
-    for answers in inside(machine.pod(), by_every_way) {
-        requests::everyone(&CARD, &answers);
+    for backends in run_in_netns(network.first_pod_netns(), send_with_all_socket_types) {
+        requests::assert_all_backends_answered(&NIC, &backends);
     }
     Ok(())
 }
 
-fn vip() -> SocketAddr {
-    (CARD.vip, 80).into()
+fn frontend_address() -> SocketAddr {
+    (NIC.vip, 80).into()
 }
 
-fn by_tcp() -> Vec<String> {
-    let one = |_| {
-        let mut stream = TcpStream::connect_timeout(&vip(), requests::PATIENCE).unwrap();
-        stream.set_read_timeout(Some(requests::PATIENCE)).unwrap();
-        assert_eq!(stream.peer_addr().unwrap(), vip());
+fn send_tcp_requests() -> Vec<String> {
+    let send_request = |_| {
+        let mut stream =
+            TcpStream::connect_timeout(&frontend_address(), requests::REQUEST_TIMEOUT).unwrap();
+        stream
+            .set_read_timeout(Some(requests::REQUEST_TIMEOUT))
+            .unwrap();
+        assert_eq!(stream.peer_addr().unwrap(), frontend_address());
         stream.write_all(b"GET / HTTP/1.0\r\n\r\n").unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        let (_, body) = answer.split_once("\r\n\r\n").expect("an answer");
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        let (_, body) = response.split_once("an HTTP response").expect("an answer");
         body.trim().to_owned()
     };
-    (0..6).map(one).collect()
+    (0..6).map(send_request).collect()
 }

@@ -1,5 +1,5 @@
-//! How many instructions the verifier walked for each program: what tells how far the
-//! programs may still grow.
+//! Reports how many instructions the verifier processed for each BPF program. This shows how much
+//! the programs can still grow.
 
 use std::collections::BTreeMap;
 
@@ -7,16 +7,17 @@ use libtest_mimic::Failed;
 
 use crate::node_agent;
 
-/// The kernel's limit for one program.
-const LIMIT: u32 = 1_000_000;
-/// Above this a program is as good as refused: the next kernel may count differently.
-const CLOSE: u32 = LIMIT / 10 * 9;
+/// The maximum number of instructions that the verifier processes for one program.
+const VERIFIER_LIMIT: u32 = 1_000_000;
+/// Instruction count at which the test fails. The margin is needed because other kernels count
+/// differently.
+const FAILURE_THRESHOLD: u32 = VERIFIER_LIMIT / 10 * 9;
 
-/// Prints a line for each program, `verifier: NAME COUNT`, which `cargo xtask` holds against the
-/// record. The kernel cuts names to 15 letters.
-pub(crate) fn counts() -> Result<(), Failed> {
-    // Its devices and its cgroup need every program that there is.
-    let _agent = node_agent::on_all(crate::machine());
+/// Prints `verifier: NAME COUNT` for each program, which `cargo xtask` compares with
+/// `tests/verifier.txt`. The kernel truncates program names to 15 characters.
+pub(crate) fn programs_stay_below_instruction_limit() -> Result<(), Failed> {
+    // An agent on all devices and the cgroup loads every program.
+    let _agent = node_agent::agent_on_all_devices(crate::test_network());
     let mut counts = BTreeMap::<String, u32>::new();
     for program in aya::programs::loaded_programs() {
         let program = program?;
@@ -24,18 +25,21 @@ pub(crate) fn counts() -> Result<(), Failed> {
         if name.starts_with("naru") {
             let count = program
                 .verified_instruction_count()
-                .ok_or("the kernel does not say how many instructions it verified")?;
-            // A program and its dry-run twin have one name; the larger one matters.
+                .ok_or("the kernel does not report the verified instruction count")?;
+            // A program and its dry-run copy have the same name; keep the larger count.
             let largest = counts.entry(name.to_owned()).or_default();
             *largest = count.max(*largest);
         }
     }
-    // The case's own name stands on the line already.
+    // End the line on which the test harness has printed the test's name.
     println!();
     for (name, count) in &counts {
         println!("verifier: {name} {count}");
     }
     assert!(counts.len() > 4, "{counts:?}");
-    assert!(counts.values().all(|&count| count < CLOSE), "{counts:?}");
+    assert!(
+        counts.values().all(|&count| count < FAILURE_THRESHOLD),
+        "{counts:?}"
+    );
     Ok(())
 }

@@ -1,23 +1,27 @@
-//! The kernel side without its agent, and under the next one.
+//! The datapath keeps forwarding while the agent is stopped, killed, restarted or upgraded.
 
 use std::{thread::sleep, time::Duration};
 
-use naru_lab::{HeldOpen, Load, LoadOptions, Topology, UPLINK};
+use naru_lab::{LoadGenerator, LoadOptions, LongLivedConnections, Topology, UPLINK};
 
 use crate::{
     probe,
-    scene::{NODE, Scene, URL, VIP, assert_alive, assert_everyone, assert_in_turn, services},
+    scene::{
+        NODE, Scene, URL, VIP, assert_connections_alive, assert_round_robin, assert_same_pods,
+        services,
+    },
 };
 
-const SHORT: Duration = Duration::from_millis(300);
+const SHORT_PERIOD: Duration = Duration::from_millis(300);
 
-/// Load on connections of all kinds, which no restart may disturb.
-pub struct Busy {
-    loads: [Load; 2],
-    open: HeldOpen,
+/// Background traffic that an agent restart must not disturb: one request per connection,
+/// keep-alive requests, and long-lived streams.
+pub struct BackgroundTraffic {
+    loads: [LoadGenerator; 2],
+    held_connections: LongLivedConnections,
 }
 
-impl Busy {
+impl BackgroundTraffic {
     pub fn start(scene: &Scene) -> Self {
         let load = |keep_alive| {
             let options = LoadOptions {
@@ -25,133 +29,143 @@ impl Busy {
                 keep_alive,
                 ..LoadOptions::default()
             };
-            scene.client().load(URL, options)
+            scene.client().start_load(URL, options)
         };
         Self {
             loads: [false, true].map(load),
-            open: scene.open(5),
+            held_connections: scene.hold_connections(5),
         }
     }
 
-    pub fn goes_on_for(&self, time: Duration) {
-        let answered = || self.loads.iter().map(|it| it.so_far().ok).sum::<u64>();
-        let before = answered();
-        sleep(time);
-        assert!(answered() > before, "no answer within {time:?}");
+    pub fn assert_progress_during(&self, period: Duration) {
+        let response_count = || {
+            self.loads
+                .iter()
+                .map(|load| load.snapshot().succeeded)
+                .sum::<u64>()
+        };
+        let before = response_count();
+        sleep(period);
+        assert!(response_count() > before, "no answer within {period:?}");
     }
 
-    /// The agent is killed, and is back after a while.
-    pub fn outlives_its_agent(&self, scene: &Scene) {
-        self.goes_on_for(SHORT);
+    /// Kills the agent and restarts it two seconds later, asserting that responses keep arriving
+    /// before, during and after the outage.
+    pub fn assert_survives_agent_kill(&self, scene: &Scene) {
+        self.assert_progress_during(SHORT_PERIOD);
         scene.agent.kill().unwrap();
-        self.goes_on_for(Duration::from_secs(2));
+        self.assert_progress_during(Duration::from_secs(2));
         scene.agent.restart().unwrap();
-        self.goes_on_for(SHORT);
+        self.assert_progress_during(SHORT_PERIOD);
     }
 
-    pub fn end(self) {
+    pub fn stop_and_assert_no_loss(self) {
         for load in self.loads {
             let tally = load.stop().unwrap();
             assert_eq!(tally.failed, 0, "{:?}", tally.failures);
         }
-        assert_alive(&self.open, &[]);
+        assert_connections_alive(&self.held_connections, &[]);
     }
 }
 
 #[test]
-fn an_agent_killed_twice_under_load_loses_no_request() {
+fn killing_the_agent_twice_under_load_loses_no_request() {
     let scene = Scene::new();
-    let busy = Busy::start(&scene);
-    busy.outlives_its_agent(&scene);
-    busy.outlives_its_agent(&scene);
-    busy.end();
+    let traffic = BackgroundTraffic::start(&scene);
+    traffic.assert_survives_agent_kill(&scene);
+    traffic.assert_survives_agent_kill(&scene);
+    traffic.stop_and_assert_no_loss();
 }
 
 #[test]
-fn an_agent_stopped_and_an_upgrade_with_other_flags_lose_no_request() {
+fn stopping_the_agent_and_restarting_it_with_other_flags_loses_no_request() {
     let mut scene = Scene::new();
-    let busy = Busy::start(&scene);
+    let traffic = BackgroundTraffic::start(&scene);
     scene.agent.stop().unwrap();
-    busy.goes_on_for(Duration::from_secs(1));
+    traffic.assert_progress_during(Duration::from_secs(1));
     scene.agent.restart().unwrap();
-    busy.goes_on_for(SHORT);
+    traffic.assert_progress_during(SHORT_PERIOD);
 
-    // Flows keep the source ports that they have; new ones get theirs out of the new range.
+    // Existing flows keep their SNAT ports; new flows get ports from the new range.
     let ports = ["--snat-ports", "50001-50400"];
-    scene.upgrade(&[&ports[..], &["--attach", "native", "--seed", "7"]].concat());
-    busy.goes_on_for(SHORT);
+    scene.restart_agent_with(&[&ports[..], &["--attach", "native", "--seed", "7"]].concat());
+    traffic.assert_progress_during(SHORT_PERIOD);
     assert_eq!(scene.status()["attachments"][0]["native"], true);
     let mut remote = 0;
     for _ in scene.pods() {
-        let (pod, seen) = probe::seen_as(&mut scene.connect());
+        let (pod, source) = probe::query_pod_and_source(&mut scene.connect());
         if scene.pod(&pod).node != NODE {
-            assert!((50_001..=50_400).contains(&seen.port()), "{seen}");
+            assert!((50_001..=50_400).contains(&source.port()), "{source}");
             remote += 1;
         }
     }
     assert!(remote > 0);
-    busy.end();
+    traffic.stop_and_assert_no_loss();
 }
 
 #[test]
-fn what_changed_while_the_agent_was_away_is_in_force_when_it_is_back() {
+fn endpoint_changes_made_while_the_agent_is_down_are_applied_when_it_restarts() {
     let scene = Scene::new();
-    // While no agent answers ARP, clients live on what they know.
-    scene.client().resolve(VIP.into()).unwrap();
+    // Resolve the VIP now, so that the client does not depend on ARP while the agent is down.
+    scene.client().resolve_mac(VIP.into()).unwrap();
     scene.agent.kill().unwrap();
-    let (last, left) = scene.pods().split_last().unwrap();
+    let (last, remaining) = scene.pods().split_last().unwrap();
     for service in services() {
-        scene.manifests.endpoints(&service, left).unwrap();
+        scene
+            .manifests
+            .write_endpoints(&service, remaining)
+            .unwrap();
     }
-    let before = scene.ask_from(20_000..20_010);
-    assert_in_turn(&before, scene.pods());
+    let before = scene.udp_responders(20_000..20_010);
+    assert_round_robin(&before, scene.pods());
     scene.agent.restart().unwrap();
-    assert_in_turn(&scene.ask_from(21_000..21_008), left);
-    // Flows of before go on where they were.
-    let again = scene.ask_from(20_000..20_010);
-    for (old, new) in before.iter().zip(&again) {
+    assert_round_robin(&scene.udp_responders(21_000..21_008), remaining);
+    // Existing flows keep their backends, except for flows to the removed pod.
+    let after = scene.udp_responders(20_000..20_010);
+    for (old, new) in before.iter().zip(&after) {
         assert!(old == new || *old == last.name, "{old} became {new}");
     }
 }
 
 #[test]
 #[ignore = "takes long: cargo xtask test --all"]
-fn an_upgrade_between_filters_and_links_loses_no_request_and_leaves_one_of_them() {
+fn switching_between_clsact_and_tcx_loses_no_request_and_removes_the_old_attachment() {
     let mut scene = Scene::new();
-    let busy = Busy::start(&scene);
+    let traffic = BackgroundTraffic::start(&scene);
     for kind in ["clsact", "clsact", "tcx", "clsact", "auto"] {
-        scene.upgrade(&["--tc", kind]);
-        busy.goes_on_for(SHORT);
+        scene.restart_agent_with(&["--tc", kind]);
+        traffic.assert_progress_during(SHORT_PERIOD);
         let expected = if kind == "clsact" { "clsact" } else { "tcx" };
         assert_eq!(scene.status()["attachments"][0]["tc"], expected, "{kind}");
         let filters = usize::from(kind == "clsact");
-        assert_eq!(scene.filters(), [filters; 2], "{kind}");
+        assert_eq!(scene.tc_filter_counts(), [filters; 2], "{kind}");
     }
-    // Killed with filters in force, which then carry on, and taken away without an agent.
-    scene.upgrade(&["--tc", "clsact"]);
+    // The clsact filters keep forwarding after the agent is killed, and `naru detach` removes them
+    // without an agent.
+    scene.restart_agent_with(&["--tc", "clsact"]);
     scene.agent.kill().unwrap();
-    busy.goes_on_for(Duration::from_millis(500));
-    busy.end();
+    traffic.assert_progress_during(Duration::from_millis(500));
+    traffic.stop_and_assert_no_loss();
     scene.agent.detach().unwrap();
-    assert_eq!(scene.filters(), [0, 0]);
+    assert_eq!(scene.tc_filter_counts(), [0, 0]);
 }
 
 #[test]
-fn filters_that_another_hand_took_away_are_made_anew_by_the_next_agent() {
-    let scene = Scene::with(Topology::nuc(), &["--tc", "clsact"]);
+fn externally_deleted_tc_filters_are_recreated_when_the_agent_restarts() {
+    let scene = Scene::with_topology(Topology::three_nodes_five_pods(), &["--tc", "clsact"]);
     let delete = format!("tc qdisc delete dev {UPLINK} clsact");
-    scene.node().sh(&delete).unwrap();
-    assert_eq!(scene.filters(), [0, 0]);
+    scene.node().run_shell(&delete).unwrap();
+    assert_eq!(scene.tc_filter_counts(), [0, 0]);
     scene.agent.restart().unwrap();
-    assert_eq!(scene.filters(), [1, 1]);
+    assert_eq!(scene.tc_filter_counts(), [1, 1]);
 }
 
 impl Scene {
-    /// How many of Naru's filters the uplink has, for what comes in and what goes out.
-    fn filters(&self) -> [usize; 2] {
+    /// Returns the number of Naru's TC filters on the uplink, as `[ingress, egress]`.
+    fn tc_filter_counts(&self) -> [usize; 2] {
         ["ingress", "egress"].map(|direction| {
             let show = format!("tc filter show dev {UPLINK} {direction}");
-            let shown = self.node().sh(&show).unwrap();
+            let shown = self.node().run_shell(&show).unwrap();
             shown.matches("handle 0x6e617275 ").count()
         })
     }
@@ -159,15 +173,15 @@ impl Scene {
 
 #[test]
 #[ignore = "takes long: cargo xtask test --all"]
-fn an_upgrade_to_the_other_kind_of_xdp_and_back_serves_on() {
+fn switching_between_native_and_generic_xdp_keeps_connections_working() {
     let mut scene = Scene::new();
-    let mut open = scene.connect();
-    let pod = probe::who(&mut open).unwrap();
+    let mut stream = scene.connect();
+    let pod = probe::query_pod_name(&mut stream).unwrap();
     for (kind, native) in [("generic", false), ("native", true), ("auto", false)] {
-        scene.upgrade(&["--attach", kind]);
+        scene.restart_agent_with(&["--attach", kind]);
         let status = scene.status();
         assert_eq!(status["attachments"][0]["native"], native, "{kind}");
-        assert_eq!(probe::who(&mut open).unwrap(), pod);
-        assert_everyone(&scene.ask_from(20_000..20_010), scene.pods());
+        assert_eq!(probe::query_pod_name(&mut stream).unwrap(), pod);
+        assert_same_pods(&scene.udp_responders(20_000..20_010), scene.pods());
     }
 }

@@ -1,5 +1,5 @@
-//! Nodes that give addresses out of the same pools and elect the same owners, each by a
-//! directory of manifests of its own.
+//! Several nodes, each reading its own manifest directory, must agree on address allocation and on
+//! the owner of each VIP.
 
 use std::{
     collections::BTreeMap, fs, net::Ipv4Addr, os::unix::fs::PermissionsExt, path::Path,
@@ -12,9 +12,12 @@ use naru_lab::{
 };
 use serde_json::Value;
 
-use crate::scene::{self, answers, json, naru, naru_on, row, rows, text, wait};
+use crate::scene::{
+    self, cli_json, count_responses, find_row, json_rows, naru_binary, naru_command, string_field,
+    wait_until,
+};
 
-const ALL: [&str; 3] = ["nuc01", "nuc02", "nuc03"];
+const ALL_NODES: [&str; 3] = ["nuc01", "nuc02", "nuc03"];
 const POOLS: &str = "\
 apiVersion: metallb.io/v1beta1
 kind: IPAddressPool
@@ -25,35 +28,37 @@ apiVersion: metallb.io/v1beta1
 kind: L2Advertisement
 metadata: {name: lan, namespace: metallb-system}
 ";
-/// The first address that they give.
-const IP: &str = "192.168.56.20";
+/// The first address of the pool, which the first Service is allocated.
+const FIRST_VIP: &str = "192.168.56.20";
 
-/// Three nodes and what each of them reads.
-struct Nodes {
+/// Three agents that gossip with each other, each with its own manifest directory.
+struct GossipCluster {
     agents: BTreeMap<&'static str, Agent>,
     manifests: BTreeMap<&'static str, Manifests>,
     lab: Lab,
 }
 
-impl Nodes {
-    /// With pods for each of these apps, and no service yet.
+impl GossipCluster {
+    /// Starts the agents, with three pods for each of `apps` and no Service yet.
     fn new(apps: &[&str]) -> Self {
-        let mut topology = Topology::nuc_without_pods();
+        let mut topology = Topology::three_nodes_no_pods();
         for app in apps {
             topology.add_pods(app, PodKind::Echo, 3000, 3);
         }
         let lab = Lab::build(topology).unwrap();
         let key = lab.dir().join("gossip.key");
-        write_key(&key, "no secret, but long enough\n");
+        write_gossip_key(&key, "no secret, but long enough\n");
         let (mut agents, mut manifests) = (BTreeMap::new(), BTreeMap::new());
-        for name in ALL {
+        for name in ALL_NODES {
             let dir = lab.dir().join(format!("manifests-{name}"));
-            let own = Manifests::create(dir).unwrap();
-            own.nodes(lab.topology()).unwrap();
-            own.write("pools.yaml", POOLS).unwrap();
-            let options = scene::options(&own).arg("--gossip-key").arg(&key);
-            agents.insert(name, lab.agent(name, options).unwrap());
-            manifests.insert(name, own);
+            let node_manifests = Manifests::create(dir).unwrap();
+            node_manifests.write_nodes(lab.topology()).unwrap();
+            node_manifests.write_file("pools.yaml", POOLS).unwrap();
+            let options = scene::agent_options(&node_manifests)
+                .arg("--gossip-key")
+                .arg(&key);
+            agents.insert(name, lab.start_agent(name, options).unwrap());
+            manifests.insert(name, node_manifests);
         }
         Self {
             agents,
@@ -62,192 +67,203 @@ impl Nodes {
         }
     }
 
-    /// With the service `alpha`, which all of them know and which answers at [`IP`].
-    fn serving() -> Self {
+    /// Starts the agents with the Service `alpha` on all nodes, and waits until it responds at
+    /// [`FIRST_VIP`].
+    fn with_alpha_service() -> Self {
         let nodes = Self::new(&["alpha"]);
-        nodes.expose(&ALL, "alpha");
-        nodes.serve(&ALL, "alpha", 20);
-        nodes.assert_answers("alpha", 20, 3);
+        nodes.expose_from_pool(&ALL_NODES, "alpha");
+        nodes.wait_for_frontend(&ALL_NODES, "alpha", 20);
+        nodes.assert_served_by_pods("alpha", 20, 3);
         nodes
     }
 
-    /// Writes a service on some of the nodes.
-    fn expose(&self, on: &[&str], app: &str) {
-        self.write(on, &of_pool(app, 0));
+    /// Writes the app's Service, which takes its address from the pool, to the given nodes.
+    fn expose_from_pool(&self, node_names: &[&str], app: &str) {
+        self.write_service(node_names, &service_from_pool(app, 0));
     }
 
-    fn write(&self, on: &[&str], service: &ServiceSpec) {
-        for name in on {
-            scene::expose(&self.lab, &self.manifests[name], service);
+    fn write_service(&self, node_names: &[&str], service: &ServiceSpec) {
+        for name in node_names {
+            scene::expose_service(&self.lab, &self.manifests[name], service);
         }
     }
 
-    /// Waits until these nodes serve the app by this address.
-    fn serve(&self, on: &[&str], app: &str, last: u8) {
-        let frontend = format!("192.168.56.{last}:80/tcp");
-        for name in on {
-            wait(&format!("{name} serves {app} by {frontend}"), || {
-                self.frontends(name, app) == [&*frontend]
+    /// Waits until the given nodes have programmed the app's frontend at `192.168.56.<last_octet>`.
+    fn wait_for_frontend(&self, node_names: &[&str], app: &str, last_octet: u8) {
+        let frontend = format!("192.168.56.{last_octet}:80/tcp");
+        for name in node_names {
+            wait_until(&format!("{name} serves {app} at {frontend}"), || {
+                self.list_frontends(name, app) == [&*frontend]
             });
         }
     }
 
-    fn frontends(&self, node: &str, app: &str) -> Vec<String> {
+    fn list_frontends(&self, node: &str, app: &str) -> Vec<String> {
         let name = format!("default/{app}:80");
-        let services = self.agents[node].json(&["services"]);
+        let services = self.agents[node].run_cli_json(&["services"]);
         let services = services.unwrap_or_else(|_| Value::Array(Vec::new()));
-        let of_app = rows(&services).iter().filter(|row| row["name"] == name);
-        let frontends = of_app.flat_map(|row| rows(&row["frontends"]));
+        let app_rows = json_rows(&services)
+            .iter()
+            .filter(|row| row["name"] == name);
+        let frontends = app_rows.flat_map(|row| json_rows(&row["frontends"]));
         frontends
-            .map(|it| it.as_str().unwrap().to_owned())
+            .map(|frontend| frontend.as_str().unwrap().to_owned())
             .collect()
     }
 
-    /// Whether requests to an app get to so many pods of it, wherever its address is announced.
-    fn assert_answers(&self, app: &str, last: u8, pods: usize) {
-        let service = of_pool(app, last);
-        wait(&format!("{app} is announced"), || {
-            self.lab.client().resolve(service.address.into()).is_ok()
+    /// Waits until some node announces the app's VIP, then asserts that requests reach exactly
+    /// `pod_count` pods.
+    fn assert_served_by_pods(&self, app: &str, last_octet: u8, pod_count: usize) {
+        let service = service_from_pool(app, last_octet);
+        wait_until(&format!("{app} is announced"), || {
+            self.lab
+                .client()
+                .resolve_mac(service.address.into())
+                .is_ok()
         });
-        let by_pod = answers(&self.lab, &service.url("/"), 12);
-        assert_eq!(by_pod.len(), pods, "{app}: {by_pod:?}");
+        let by_pod = count_responses(&self.lab, &service.url("/"), 12);
+        assert_eq!(by_pod.len(), pod_count, "{app}: {by_pod:?}");
     }
 
-    /// Whether this node answers ARP for [`IP`].
-    fn is_answered_by(&self, node: &str) -> bool {
-        let mac = self.lab.node(node).mac(UPLINK).unwrap();
-        let found = self.lab.client().resolve(IP.parse().unwrap());
-        found.is_ok_and(|it| it == mac)
+    /// Returns whether the client resolves [`FIRST_VIP`] to this node's MAC address.
+    fn vip_resolves_to(&self, node: &str) -> bool {
+        let mac = self.lab.netns(node).mac_address(UPLINK).unwrap();
+        let found = self.lab.client().resolve_mac(FIRST_VIP.parse().unwrap());
+        found.is_ok_and(|resolved| resolved == mac)
     }
 
-    /// What a node says of the election for [`IP`].
-    fn owner(&self, node: &str) -> Value {
-        json(&self.agents[node], &format!("owner {IP}"))
+    /// Returns the output of `naru owner` for [`FIRST_VIP`] on a node.
+    fn query_owner(&self, node: &str) -> Value {
+        cli_json(&self.agents[node], &format!("owner {FIRST_VIP}"))
     }
 
-    /// Gives a node a label in what one of them reads.
-    fn label(&self, of: &str, node: &str, label: &str) {
-        let file = self.manifests[of].dir().join("nodes.yaml");
+    /// Adds a label to `node` in the manifests of `reader` only.
+    fn add_node_label(&self, reader: &str, node: &str, label: &str) {
+        let file = self.manifests[reader].dir().join("nodes.yaml");
         let name = format!("kubernetes.io/hostname: {node}");
         let text = fs::read_to_string(file).unwrap();
         let text = text.replace(&name, &format!("{name}, {label}"));
-        self.manifests[of].write("nodes.yaml", &text).unwrap();
+        self.manifests[reader]
+            .write_file("nodes.yaml", &text)
+            .unwrap();
     }
 }
 
-fn write_key(key: &Path, text: &str) {
+fn write_gossip_key(key: &Path, text: &str) {
     fs::write(key, text).unwrap();
     fs::set_permissions(key, fs::Permissions::from_mode(0o600)).unwrap();
 }
 
-fn asking(app: &str, last: u8) -> ServiceSpec {
-    ServiceSpec::new(app, Ipv4Addr::new(192, 168, 56, last), 80, 3000)
+fn service_requesting_ip(app: &str, last_octet: u8) -> ServiceSpec {
+    ServiceSpec::new(app, Ipv4Addr::new(192, 168, 56, last_octet), 80, 3000)
 }
 
-fn of_pool(app: &str, last: u8) -> ServiceSpec {
-    asking(app, last).from_pool()
+fn service_from_pool(app: &str, last_octet: u8) -> ServiceSpec {
+    service_requesting_ip(app, last_octet).with_pool_address()
 }
 
 #[test]
-fn nodes_agree_on_addresses_whatever_each_learns_first() {
-    let nodes = Nodes::new(&["alpha", "beta", "gamma"]);
-    // The one that gives addresses out does not know the service yet: nobody makes one up.
-    nodes.expose(&["nuc02", "nuc03"], "beta");
-    wait("the others wait for it", || {
-        let pools = json(&nodes.agents["nuc02"], "pools");
-        let why = &pools["without_address"]["default/beta"];
-        why.as_str().is_some_and(|it| it.contains("nuc01"))
+fn nodes_allocate_the_same_addresses_regardless_of_the_order_they_see_services_in() {
+    let nodes = GossipCluster::new(&["alpha", "beta", "gamma"]);
+    // The allocating node (nuc01) has not seen the Service yet, and no other node allocates an
+    // address in its place.
+    nodes.expose_from_pool(&["nuc02", "nuc03"], "beta");
+    wait_until("the other nodes wait for nuc01 to allocate", || {
+        let pools = cli_json(&nodes.agents["nuc02"], "pools");
+        let reason = &pools["without_address"]["default/beta"];
+        reason.as_str().is_some_and(|text| text.contains("nuc01"))
     });
-    assert!(nodes.frontends("nuc03", "beta").is_empty());
-    nodes.expose(&["nuc01"], "beta");
-    nodes.serve(&ALL, "beta", 20);
-    nodes.assert_answers("beta", 20, 3);
-    // By name it comes first, and takes nothing from who was there before.
-    nodes.expose(&ALL, "alpha");
-    nodes.serve(&ALL, "alpha", 21);
-    nodes.serve(&ALL, "beta", 20);
+    assert!(nodes.list_frontends("nuc03", "beta").is_empty());
+    nodes.expose_from_pool(&["nuc01"], "beta");
+    nodes.wait_for_frontend(&ALL_NODES, "beta", 20);
+    nodes.assert_served_by_pods("beta", 20, 3);
+    // `alpha` sorts first by name, but must not take the address that `beta` already has.
+    nodes.expose_from_pool(&ALL_NODES, "alpha");
+    nodes.wait_for_frontend(&ALL_NODES, "alpha", 21);
+    nodes.wait_for_frontend(&ALL_NODES, "beta", 20);
 
-    // Who gives out next knows what was given.
+    // The next allocating node knows the existing allocations.
     nodes.agents["nuc01"].kill().unwrap();
-    let left = ["nuc02", "nuc03"];
-    // Each finds out for itself, up to 0.2 s apart.
-    for name in left {
-        wait(&format!("{name} misses it"), || {
-            let status = json(&nodes.agents[name], "status");
-            rows(&status["gossip"]["lost"]).contains(&"nuc01".into())
+    let survivors = ["nuc02", "nuc03"];
+    // The nodes detect the failure independently, up to 0.2 s apart.
+    for name in survivors {
+        wait_until(&format!("{name} reports nuc01 as lost"), || {
+            let status = cli_json(&nodes.agents[name], "status");
+            json_rows(&status["gossip"]["lost"]).contains(&"nuc01".into())
         });
     }
-    nodes.expose(&left, "gamma");
-    nodes.serve(&left, "gamma", 22);
-    // What is on the node that was lost takes no requests.
-    nodes.assert_answers("beta", 20, 2);
-    for name in left {
-        nodes.manifests[name].remove("beta.yaml").unwrap();
+    nodes.expose_from_pool(&survivors, "gamma");
+    nodes.wait_for_frontend(&survivors, "gamma", 22);
+    // The pod on the lost node receives no requests.
+    nodes.assert_served_by_pods("beta", 20, 2);
+    for name in survivors {
+        nodes.manifests[name].remove_file("beta.yaml").unwrap();
     }
-    nodes.serve(&left, "alpha", 21);
+    nodes.wait_for_frontend(&survivors, "alpha", 21);
 
-    // It comes back without anything that it knew, and with manifests of the day before.
-    let forgotten = nodes.agents["nuc01"].state_dir().join("state.json");
-    fs::remove_file(forgotten).unwrap();
+    // nuc01 returns without its persisted state and with outdated manifests.
+    let state_file = nodes.agents["nuc01"].state_dir().join("state.json");
+    fs::remove_file(state_file).unwrap();
     nodes.agents["nuc01"].restart().unwrap();
-    nodes.serve(&ALL, "alpha", 21);
-    wait("it gives addresses out again", || {
-        let status = json(&nodes.agents["nuc02"], "status");
+    nodes.wait_for_frontend(&ALL_NODES, "alpha", 21);
+    wait_until("nuc01 is ready again", || {
+        let status = cli_json(&nodes.agents["nuc02"], "status");
         status["gossip"]["members"]["nuc01"]["state"] == "ready"
     });
-    // It does not take away what it does not know, and learns who has it.
-    nodes.serve(&left, "gamma", 22);
-    nodes.expose(&["nuc01"], "gamma");
-    nodes.serve(&ALL, "gamma", 22);
-    nodes.serve(&ALL, "alpha", 21);
-    nodes.assert_answers("alpha", 21, 3);
+    // nuc01 does not release the address of a Service it has not seen, and adopts that allocation.
+    nodes.wait_for_frontend(&survivors, "gamma", 22);
+    nodes.expose_from_pool(&["nuc01"], "gamma");
+    nodes.wait_for_frontend(&ALL_NODES, "gamma", 22);
+    nodes.wait_for_frontend(&ALL_NODES, "alpha", 21);
+    nodes.assert_served_by_pods("alpha", 21, 3);
 }
 
 #[test]
-fn an_address_that_was_given_up_is_free_on_every_node() {
-    let nodes = Nodes::new(&["red", "blue"]);
-    nodes.write(&ALL, &asking("red", 22));
-    nodes.serve(&ALL, "red", 22);
-    // Of no pool.
-    nodes.write(&ALL, &asking("red", 99));
-    for name in ALL {
-        wait(&format!("{name} serves red no more"), || {
-            nodes.frontends(name, "red").is_empty()
+fn a_released_address_can_be_reallocated_on_every_node() {
+    let nodes = GossipCluster::new(&["red", "blue"]);
+    nodes.write_service(&ALL_NODES, &service_requesting_ip("red", 22));
+    nodes.wait_for_frontend(&ALL_NODES, "red", 22);
+    // This address is outside every pool.
+    nodes.write_service(&ALL_NODES, &service_requesting_ip("red", 99));
+    for name in ALL_NODES {
+        wait_until(&format!("{name} no longer serves red"), || {
+            nodes.list_frontends(name, "red").is_empty()
         });
     }
-    nodes.write(&ALL, &asking("blue", 22));
-    nodes.serve(&ALL, "blue", 22);
-    nodes.assert_answers("blue", 22, 3);
+    nodes.write_service(&ALL_NODES, &service_requesting_ip("blue", 22));
+    nodes.wait_for_frontend(&ALL_NODES, "blue", 22);
+    nodes.assert_served_by_pods("blue", 22, 3);
 }
 
-fn order(owner: &Value) -> Vec<String> {
-    let rows = rows(&owner["order"]).iter();
-    rows.map(|row| text(row, "node").to_owned()).collect()
+fn election_order(owner: &Value) -> Vec<String> {
+    let rows = json_rows(&owner["order"]).iter();
+    rows.map(|row| string_field(row, "node").to_owned())
+        .collect()
 }
 
 #[test]
-fn every_node_names_the_same_owner_and_that_one_answers() {
-    let nodes = Nodes::serving();
-    wait("all name one owner, and that one answers", || {
-        let named = ALL.map(|name| nodes.owner(name)["owner"].take());
-        let status = json(&nodes.agents["nuc01"], "status");
+fn all_nodes_elect_the_same_vip_owner_and_that_node_answers_arp() {
+    let nodes = GossipCluster::with_alpha_service();
+    wait_until("all nodes elect the same owner, and it answers ARP", || {
+        let elected = ALL_NODES.map(|name| nodes.query_owner(name)["owner"].take());
+        let status = cli_json(&nodes.agents["nuc01"], "status");
         let members = status["gossip"]["members"].as_object().unwrap();
-        let ready = members.values().filter(|it| it["state"] == "ready");
-        let answers = |it: &str| nodes.is_answered_by(it);
+        let ready = members.values().filter(|member| member["state"] == "ready");
+        let answers_arp = |node: &str| nodes.vip_resolves_to(node);
         ready.count() == 3
-            && named.iter().all(|it| *it == named[0])
-            && named[0].as_str().is_some_and(answers)
+            && elected.iter().all(|owner| *owner == elected[0])
+            && elected[0].as_str().is_some_and(answers_arp)
     });
-    let first = order(&nodes.owner("nuc01"));
+    let initial_order = election_order(&nodes.query_owner("nuc01"));
 
-    // The same without an agent, by the names alone.
-    let by_hand = |args: &[&str]| {
-        let args = [&["owner", IP, "-o", "json"], args].concat();
-        run(naru_on(&nodes.lab, "client", &args))
+    // Without an agent, `naru owner` computes the same order from the node names alone.
+    let run_owner_offline = |args: &[&str]| {
+        let args = [&["owner", FIRST_VIP, "-o", "json"], args].concat();
+        run_and_parse_json(naru_command(&nodes.lab, "client", &args))
     };
-    let offline = by_hand(&["--nodes", "nuc01,nuc02,nuc03", "--offline"]);
-    assert_eq!(order(&offline), first);
-    // And by the manifests, one of which makes it prefer a node.
+    let offline = run_owner_offline(&["--nodes", "nuc01,nuc02,nuc03", "--offline"]);
+    assert_eq!(election_order(&offline), initial_order);
+    // It also computes the owner from manifests, here with an advertisement that prefers one node.
     let prefer = "\
 apiVersion: metallb.io/v1beta1
 kind: L2Advertisement
@@ -257,136 +273,153 @@ spec:
     - weight: 10
       preference: {matchLabels: {disk: fast}}
 ";
-    let last = first.last().unwrap();
-    for name in ALL {
-        nodes.label(name, last, "disk: fast");
+    let preferred = initial_order.last().unwrap();
+    for name in ALL_NODES {
+        nodes.add_node_label(name, preferred, "disk: fast");
         let manifests = &nodes.manifests[name];
-        manifests.write("prefer.yaml", prefer).unwrap();
+        manifests.write_file("prefer.yaml", prefer).unwrap();
     }
     let dir = nodes.manifests["nuc01"].dir().display().to_string();
-    let by_manifests = by_hand(&["--manifests", &dir]);
-    assert_eq!(by_manifests["owner"], **last, "{by_manifests}");
-    for name in ALL {
-        wait(&format!("{name} knows the preferred owner"), || {
-            nodes.owner(name)["owner"] == **last
+    let by_manifests = run_owner_offline(&["--manifests", &dir]);
+    assert_eq!(by_manifests["owner"], **preferred, "{by_manifests}");
+    for name in ALL_NODES {
+        wait_until(&format!("{name} knows the preferred owner"), || {
+            nodes.query_owner(name)["owner"] == **preferred
         });
     }
-    wait("it answers", || nodes.is_answered_by(last));
+    wait_until("the preferred node answers ARP", || {
+        nodes.vip_resolves_to(preferred)
+    });
 }
 
-fn run(mut command: Command) -> Value {
+fn run_and_parse_json(mut command: Command) -> Value {
     let output = command.output().unwrap();
     assert!(output.status.success(), "{output:?}");
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
 #[test]
-fn nodes_whose_manifests_differ_do_not_announce_beside_each_other() {
-    let nodes = Nodes::serving();
-    // Each thinks that the address is its own.
-    let mine = "spec: {nodeSelectors: [{matchLabels: {mine: \"yes\"}}]}\n";
-    for name in ALL {
-        nodes.label(name, name, "mine: \"yes\"");
-        let pools = format!("{POOLS}{mine}");
-        nodes.manifests[name].write("pools.yaml", &pools).unwrap();
+fn only_one_node_announces_a_vip_even_if_the_nodes_manifests_differ() {
+    let nodes = GossipCluster::with_alpha_service();
+    // Each node's manifests select that node as the only eligible owner.
+    let selector = "spec: {nodeSelectors: [{matchLabels: {mine: \"yes\"}}]}\n";
+    for name in ALL_NODES {
+        nodes.add_node_label(name, name, "mine: \"yes\"");
+        let pools = format!("{POOLS}{selector}");
+        nodes.manifests[name]
+            .write_file("pools.yaml", &pools)
+            .unwrap();
     }
-    for name in ALL {
-        wait(&format!("{name} elects itself"), || {
-            order(&nodes.owner(name))[0] == name
+    for name in ALL_NODES {
+        wait_until(&format!("{name} elects itself"), || {
+            election_order(&nodes.query_owner(name))[0] == name
         });
     }
-    wait("those that do not announce it tell of it", || {
-        let status = ALL.map(|name| json(&nodes.agents[name], "status"));
-        let warnings = status.each_ref().map(|it| it["warnings"].to_string());
-        let says = |it: &&String| it.contains("announces 192.168.56.20, but");
-        warnings.iter().filter(says).count() == 2
-    });
-    let (ip, time) = (IP.parse().unwrap(), Duration::from_secs(2));
-    let owners = nodes.lab.owners("client", ip, time).unwrap();
+    wait_until(
+        "the two nodes that do not announce the VIP report a warning",
+        || {
+            let status = ALL_NODES.map(|name| cli_json(&nodes.agents[name], "status"));
+            let warnings = status
+                .each_ref()
+                .map(|status| status["warnings"].to_string());
+            let reports_conflict = |text: &&String| text.contains("announces 192.168.56.20, but");
+            warnings.iter().filter(reports_conflict).count() == 2
+        },
+    );
+    let (ip, time) = (FIRST_VIP.parse().unwrap(), Duration::from_secs(2));
+    let owners = nodes.lab.probe_arp_responders("client", ip, time).unwrap();
     assert_eq!(owners.len(), 1, "{owners:?}");
-    nodes.assert_answers("alpha", 20, 3);
+    nodes.assert_served_by_pods("alpha", 20, 3);
 }
 
 #[test]
-fn a_node_that_cannot_serve_an_address_leaves_it_to_one_that_can() {
-    let nodes = Nodes::serving();
-    let first = text(&nodes.owner("nuc01"), "owner").to_owned();
-    // Its own word for it: all endpoints are taken out there by hand.
-    for pod in nodes.lab.topology().pods_of("alpha") {
-        json(
-            &nodes.agents[&*first],
+fn a_vip_moves_away_from_a_node_on_which_all_its_backends_are_drained() {
+    let nodes = GossipCluster::with_alpha_service();
+    let old_owner = string_field(&nodes.query_owner("nuc01"), "owner").to_owned();
+    // Drain all endpoints on the owner only, so that it reports the VIP as unavailable.
+    for pod in nodes.lab.topology().pods_of_app("alpha") {
+        cli_json(
+            &nodes.agents[&*old_owner],
             &format!("drain default/{}", pod.name),
         );
     }
-    wait("another node announces it", || {
-        let others = ALL.iter().filter(|name| **name != first);
-        let mut owners = others.map(|name| nodes.owner(name)["owner"].take());
-        owners.all(|it| it.is_string() && it != *first)
+    wait_until("another node owns the VIP", || {
+        let others = ALL_NODES.iter().filter(|name| **name != old_owner);
+        let mut owners = others.map(|name| nodes.query_owner(name)["owner"].take());
+        owners.all(|owner| owner.is_string() && owner != *old_owner)
     });
-    nodes.assert_answers("alpha", 20, 3);
-    let asked = nodes.owner(&first);
-    let own = row(&asked["order"], "node", &first);
-    assert_eq!(own["objection"], "withheld", "{asked}");
+    nodes.assert_served_by_pods("alpha", 20, 3);
+    let election = nodes.query_owner(&old_owner);
+    let candidate = find_row(&election["order"], "node", &old_owner);
+    assert_eq!(candidate["objection"], "withheld", "{election}");
 }
 
 #[test]
-fn another_key_is_none_of_ours() {
-    let nodes = Nodes::new(&["alpha"]);
+fn a_node_with_a_different_gossip_key_is_rejected() {
+    let nodes = GossipCluster::new(&["alpha"]);
     let key = nodes.lab.dir().join("other.key");
-    write_key(&key, "another secret, long enough as well\n");
+    write_gossip_key(&key, "another secret, long enough as well\n");
     let gossip = |agent: &Agent| {
-        let gossip = json(agent, "status")["gossip"].take();
+        let gossip = cli_json(agent, "status")["gossip"].take();
         let members = gossip["members"].as_object().unwrap().len();
         (members, gossip["rejected"].as_u64().unwrap())
     };
     let first = &nodes.agents["nuc01"];
-    wait("three are there", || gossip(first).0 == 3);
+    wait_until("there are three members", || gossip(first).0 == 3);
     nodes.agents["nuc03"].stop().unwrap();
-    let options = AgentOptions::new(naru()).manifests(&nodes.manifests["nuc03"]);
+    let options = AgentOptions::new(naru_binary()).with_manifests(&nodes.manifests["nuc03"]);
     let options = options.arg("--gossip-key").arg(&key);
-    let stranger = nodes.lab.agent("nuc03", options).unwrap();
-    wait("it is counted and ignored", || {
+    let stranger = nodes.lab.start_agent("nuc03", options).unwrap();
+    wait_until("gossip with the wrong key is rejected and counted", || {
         let (members, rejected) = gossip(first);
         members == 2 && rejected > 10
     });
     assert_eq!(gossip(&stranger).0, 1);
-    // A key that others can read is none.
+    // The agent refuses a key file that other users can read.
     stranger.stop().unwrap();
     fs::set_permissions(&key, fs::Permissions::from_mode(0o644)).unwrap();
     let error = stranger.restart().unwrap_err().to_string();
     assert!(error.contains("chmod 600"), "{error}");
 }
 
-/// As a rollout does: the new pod is ready, then the old one ends, and answers until it is gone.
+/// Simulates a rolling update: the new pod becomes ready, then the old pod terminates but keeps
+/// serving until it is removed.
 #[test]
-fn with_policy_local_the_address_is_where_the_new_pod_is_before_the_old_one_is_gone() {
-    let nodes = Nodes::new(&["ing"]);
-    let service = of_pool("ing", 20).with("externalTrafficPolicy", "Local");
+fn with_traffic_policy_local_the_vip_follows_a_rolling_update_without_losing_requests() {
+    let nodes = GossipCluster::new(&["ing"]);
+    let service = service_from_pool("ing", 20).with_spec_field("externalTrafficPolicy", "Local");
     let pod = |node: &str| {
-        let mut pods = nodes.lab.topology().pods_of("ing");
-        Endpoint::from(pods.find(|it| it.node == node).unwrap())
+        let mut pods = nodes.lab.topology().pods_of_app("ing");
+        Endpoint::from(pods.find(|pod| pod.node == node).unwrap())
     };
     let write = |endpoints: &[Endpoint]| {
         for manifests in nodes.manifests.values() {
-            manifests.endpoints(&service, endpoints.to_vec()).unwrap();
-            manifests.service(&service).unwrap();
+            manifests
+                .write_endpoints(&service, endpoints.to_vec())
+                .unwrap();
+            manifests.write_service(&service).unwrap();
         }
     };
     write(&[pod("nuc01")]);
-    wait("the first pod's node answers", || {
-        nodes.is_answered_by("nuc01")
+    wait_until("the first pod's node answers", || {
+        nodes.vip_resolves_to("nuc01")
     });
     let load = nodes
         .lab
         .client()
-        .load(&service.url("/"), LoadOptions::default());
+        .start_load(&service.url("/"), LoadOptions::default());
     for (old, new) in [("nuc01", "nuc02"), ("nuc02", "nuc03"), ("nuc03", "nuc01")] {
-        write(&[pod(old).ending(), pod(new)]);
-        wait(&format!("{new} answers"), || nodes.is_answered_by(new));
+        write(&[pod(old).into_terminating(), pod(new)]);
+        wait_until(&format!("{new} answers"), || nodes.vip_resolves_to(new));
         write(&[pod(new)]);
         sleep(Duration::from_millis(300));
     }
     let tally = load.stop().unwrap();
     assert_eq!(tally.failed, 0, "{:?}", tally.failures);
-    assert_eq!(tally.by_pod.len(), 3, "{:?}", tally.by_pod);
+    assert_eq!(
+        tally.responses_by_pod.len(),
+        3,
+        "{:?}",
+        tally.responses_by_pod
+    );
 }

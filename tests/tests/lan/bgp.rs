@@ -1,14 +1,15 @@
-//! Addresses that a router learns by BGP, and nobody would find otherwise.
+//! VIPs that are reachable only through BGP, tested against BIRD, FRRouting and GoBGP.
 
 use std::path::Path;
 
 use naru_lab::{AgentOptions, IpFamilies, Lab, Manifests, PodKind, ServiceSpec, Topology};
 use naru_tests::Bird;
 
-use crate::scene::{CLIENT_ADDRESS, NODE, NODE_ADDRESS, Scene, naru, wait};
+use crate::scene::{CLIENT_ADDRESS, NODE, NODE_ADDRESS, Scene, naru_binary, wait_until};
 
-/// The client's own router, which puts what it learns into the client's routing table.
-const BIRD: &str = "\
+/// The configuration of BIRD on the client, which installs the routes it learns in the client's
+/// routing table.
+const BIRD_CONFIG: &str = "\
 router id 192.168.56.1;
 protocol device {}
 protocol kernel { ipv4 { export all; }; }
@@ -54,10 +55,10 @@ metadata: {name: quick, namespace: metallb-system}
 spec: {receiveInterval: 100, transmitInterval: 100}
 ";
 
-/// Where the agent serves metrics.
-const METRICS: &str = "127.0.0.1:7948";
+/// The address of the agent's metrics endpoint.
+const METRICS_ADDRESS: &str = "127.0.0.1:7948";
 
-const SIX: &str = "\
+const IPV6_SERVICE: &str = "\
 apiVersion: v1
 kind: Service
 metadata: {name: six, namespace: default}
@@ -71,122 +72,130 @@ endpoints: [{addresses: ['POD'], conditions: {ready: true}, nodeName: nuc01}]
 ports: [{port: 3000, protocol: TCP}]
 ";
 
-/// What a router knows of the routes that it has learnt.
-fn routes(router: &Bird<'_>) -> String {
-    router.says("show route all protocol node")
+/// Returns BIRD's listing of the routes learned from the node, with their attributes.
+fn learned_routes(router: &Bird<'_>) -> String {
+    router.run_birdc("show route all protocol node")
 }
 
-fn write(manifests: &Manifests, password: &str) {
+fn write_bgp_resources(manifests: &Manifests, password: &str) {
     let mut text = RESOURCES.replace("PASSWORD", password);
     if text.contains("interface") {
         text = text.replace("peerAddress: 192.168.56.1, ", "");
     }
-    manifests.write("routed.yaml", &text).unwrap();
+    manifests.write_file("routed.yaml", &text).unwrap();
 }
 
-fn room() -> Lab {
-    let mut topology = Topology::nuc_without_pods();
-    topology.add_pods("web", PodKind::EchoDual, 3000, 1);
+fn build_dual_stack_lab() -> Lab {
+    let mut topology = Topology::three_nodes_no_pods();
+    topology.add_pods("web", PodKind::EchoDualStack, 3000, 1);
     Lab::build(topology.with_ip_families(IpFamilies::DualStack)).unwrap()
 }
 
-/// A service with an address that routers are told.
-fn serve(lab: Lab, password: &str) -> (Scene, ServiceSpec) {
+/// Starts the agent with a Service whose VIP is advertised by BGP.
+fn start_with_bgp_service(lab: Lab, password: &str) -> (Scene, ServiceSpec) {
     let manifests = Manifests::create(lab.dir().join("manifests")).unwrap();
-    write(&manifests, password);
-    let scene = Scene::start(lab, manifests, &["--metrics", METRICS]);
-    let service = ServiceSpec::new("web", [10, 99, 7, 0].into(), 80, 3000).from_pool();
-    scene.expose(&service);
+    write_bgp_resources(&manifests, password);
+    let scene = Scene::start_agent(lab, manifests, &["--metrics", METRICS_ADDRESS]);
+    let service = ServiceSpec::new("web", [10, 99, 7, 0].into(), 80, 3000).with_pool_address();
+    scene.expose_service(&service);
     (scene, service)
 }
 
-/// Another one, of IPv6.
-fn serve_six(scene: &Scene) {
-    let pod = IpFamilies::Ipv6.primary(scene.pods()[0].address);
-    let six = SIX.replace("POD", &pod.to_string());
-    scene.manifests.write("six.yaml", &six).unwrap();
+/// Adds an IPv6 Service for the same pod.
+fn add_ipv6_service(scene: &Scene) {
+    let pod = IpFamilies::Ipv6.primary_address(scene.pods()[0].address);
+    let manifest = IPV6_SERVICE.replace("POD", &pod.to_string());
+    scene.manifests.write_file("six.yaml", &manifest).unwrap();
 }
 
 #[test]
-fn a_router_leads_clients_to_nodes_that_serve_and_to_no_others() {
-    let lab = room();
-    let (scene, service) = serve(lab, "wrong");
-    let router = Bird::start(&scene.lab, BIRD);
+fn bird_has_a_route_to_a_vip_only_while_the_node_can_serve_it() {
+    let lab = build_dual_stack_lab();
+    let (scene, service) = start_with_bgp_service(lab, "wrong");
+    let router = Bird::start(&scene.lab, BIRD_CONFIG);
     let session = || scene.status()["routers"][0].clone();
-    wait("the wrong password is told", || {
-        session()["error"]
-            .as_str()
-            .is_some_and(|it| it.contains("no answer"))
-    });
-    wait("it counts as trouble", || {
+    wait_until(
+        "the session reports an error for the wrong password",
+        || {
+            session()["error"]
+                .as_str()
+                .is_some_and(|error| error.contains("no answer"))
+        },
+    );
+    wait_until("the session is reported as a problem", || {
         scene.status()["troubles"][0]["kind"] == "session-down"
     });
     let text = RESOURCES.replace("bfdProfile: quick", "vrf: red");
-    scene.manifests.write("routed.yaml", &text).unwrap();
-    wait("a VRF that is not there is named", || {
-        let said = scene.agent.cli(&["bgp"]).unwrap();
-        said.contains("192.168.56.1:179 vrf red")
-            && said.contains("this node has no VRF red; add it")
+    scene.manifests.write_file("routed.yaml", &text).unwrap();
+    wait_until("the missing VRF is reported", || {
+        let output = scene.agent.run_cli(&["bgp"]).unwrap();
+        output.contains("192.168.56.1:179 vrf red")
+            && output.contains("this node has no VRF red; add it")
     });
-    write(&scene.manifests, "ferry, interface: eth7");
-    wait("an interface that is not there is named", || {
-        let said = session()["error"].to_string();
-        said.contains("cannot speak on eth7; correct spec.interface")
+    write_bgp_resources(&scene.manifests, "ferry, interface: eth7");
+    wait_until("the missing interface is reported", || {
+        let output = session()["error"].to_string();
+        output.contains("cannot speak on eth7; correct spec.interface")
     });
-    write(&scene.manifests, "ferry");
-    wait("the session begins", || session()["established"] == true);
-    let answers = || scene.client().get(&service.url("/")).is_ok();
-    wait("the client finds the address by its router", answers);
-    let learnt = routes(&router);
-    for mark in ["10.99.7.0/32", "(65010,7)", "(65010, 1, 2)", "4200000001"] {
-        assert!(learnt.contains(mark), "{mark}: {learnt}");
+    write_bgp_resources(&scene.manifests, "ferry");
+    wait_until("the session is established", || {
+        session()["established"] == true
+    });
+    let pod_responds = || scene.client().get(&service.url("/")).is_ok();
+    wait_until(
+        "the client reaches the VIP by the learned route",
+        pod_responds,
+    );
+    let learnt = learned_routes(&router);
+    for expected in ["10.99.7.0/32", "(65010,7)", "(65010, 1, 2)", "4200000001"] {
+        assert!(learnt.contains(expected), "{expected}: {learnt}");
     }
     assert_eq!(session()["routes"], 1);
-    assert_eq!(scene.json("bgp")[0]["routes"], 1);
+    assert_eq!(scene.cli_json("bgp")[0]["routes"], 1);
     assert!(
         scene
             .agent
-            .cli(&["owner", "10.99.7.0"])
+            .run_cli(&["owner", "10.99.7.0"])
             .unwrap()
             .contains("naru bgp")
     );
     assert_eq!(scene.status()["troubles"], serde_json::json!([]));
-    serve_six(&scene);
-    let node = IpFamilies::Ipv6.primary(NODE_ADDRESS);
-    wait("the session of IPv4 tells routes of IPv6", || {
-        let learnt = routes(&router);
+    add_ipv6_service(&scene);
+    let node = IpFamilies::Ipv6.primary_address(NODE_ADDRESS);
+    wait_until("the IPv4 session advertises IPv6 routes", || {
+        let learnt = learned_routes(&router);
         learnt.contains("fd00:99::/128") && learnt.contains(&format!("via {node}"))
     });
-    scene.manifests.remove("six.yaml").unwrap();
+    scene.manifests.remove_file("six.yaml").unwrap();
     assert_eq!(session()["address"], format!("{CLIENT_ADDRESS}:179"));
 
     scene
         .manifests
-        .endpoints(&service, [] as [naru_lab::Endpoint; 0])
+        .write_endpoints(&service, [] as [naru_lab::Endpoint; 0])
         .unwrap();
-    wait("without a pod there is no route", || {
-        !routes(&router).contains("10.99.7.0")
+    wait_until("the route is withdrawn without endpoints", || {
+        !learned_routes(&router).contains("10.99.7.0")
     });
-    scene.expose(&service);
-    wait("with it there is", answers);
+    scene.expose_service(&service);
+    wait_until("the route returns with the endpoint", pod_responds);
 
     scene.agent.stop().unwrap();
     assert!(
-        !routes(&router).contains("10.99.7.0"),
+        !learned_routes(&router).contains("10.99.7.0"),
         "{NODE} still has a route"
     );
     scene.agent.restart().unwrap();
-    wait("the next agent tells it again", answers);
+    wait_until("the restarted agent advertises the route", pod_responds);
 
-    wait("BFD has begun", || {
-        router.says("show bfd sessions").contains("Up")
+    wait_until("the BFD session is up", || {
+        router.run_birdc("show bfd sessions").contains("Up")
     });
     let metric = |name: &str| {
-        let curl = format!("curl -sS http://{METRICS}/metrics");
-        let page = scene.lab.node(NODE).sh(&curl).unwrap();
+        let curl = format!("curl -sS http://{METRICS_ADDRESS}/metrics");
+        let page = scene.lab.netns(NODE).run_shell(&curl).unwrap();
         let line = page
             .lines()
-            .find_map(|it| it.strip_prefix(name)?.strip_prefix(' '));
+            .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         let value = line.unwrap_or_else(|| panic!("no {name} in {page}"));
         value.parse::<u64>().unwrap()
     };
@@ -203,7 +212,7 @@ fn a_router_leads_clients_to_nodes_that_serve_and_to_no_others() {
     assert_eq!([bgp("session_up"), bgp("announced_prefixes_total")], [1, 1]);
     assert_eq!([bgp("opens_sent"), bgp("opens_received")], [1, 1]);
     assert_eq!(bgp("notifications_sent"), 0);
-    // One route, and the ends of both families.
+    // One UPDATE for the route, and an End-of-RIB marker for each address family.
     assert_eq!(bgp("updates_total"), 3);
     for name in [
         "keepalives_sent",
@@ -215,7 +224,7 @@ fn a_router_leads_clients_to_nodes_that_serve_and_to_no_others() {
     let sum = ["opens_sent", "keepalives_sent", "updates_total"].map(bgp);
     assert!(bgp("total_sent") >= sum.iter().sum(), "{sum:?}");
     assert!(bgp("total_received") > 2);
-    wait("this node counts it as up", || bfd("session_up") == 1);
+    wait_until("the node reports BFD as up", || bfd("session_up") == 1);
     assert_eq!(
         [bfd("session_up_events"), bfd("session_down_events")],
         [1, 0]
@@ -226,47 +235,52 @@ fn a_router_leads_clients_to_nodes_that_serve_and_to_no_others() {
          ip=\"10.99.7.0\"}}"
     );
     assert_eq!(metric(&announced), 1);
-    let port = scene.lab.port(NODE).unwrap();
-    let cable = |state: &str| {
+    let port = scene.lab.switch_port_name(NODE).unwrap();
+    let set_link = |state: &str| {
         scene
             .lab
-            .node("lan")
-            .ip(&format!("link set {port} {state}\n"))
+            .netns("lan")
+            .run_ip_batch(&format!("link set {port} {state}\n"))
     };
-    cable("down").unwrap();
-    wait(
-        "a node that is cut off has no route long before the hold time ends",
-        || !routes(&router).contains("10.99.7.0"),
+    set_link("down").unwrap();
+    wait_until(
+        "BFD removes the route of a disconnected node long before the hold time expires",
+        || !learned_routes(&router).contains("10.99.7.0"),
     );
-    wait("the node notices it, too", || {
+    wait_until("the node reports the BFD failure", || {
         session()["error"].to_string().contains("BFD")
     });
     assert_eq!([bfd("session_up"), bfd("session_down_events")], [0, 1]);
     assert_eq!(bgp("session_up"), 0);
-    cable("up").unwrap();
-    wait("the session begins again", answers);
+    set_link("up").unwrap();
+    wait_until("the session is re-established", pod_responds);
 
     let text = RESOURCES.replace("PASSWORD", "ferry");
     let text = text.replace("bfdProfile: quick", "enableGracefulRestart: true");
-    scene.manifests.write("routed.yaml", &text).unwrap();
-    // BFD would tell the router that the agent is away.
-    router.says("disable bfd1");
-    let keeps = || {
-        let said = router.says("show protocols all node");
-        said.contains("Restart time: 120")
+    scene.manifests.write_file("routed.yaml", &text).unwrap();
+    // Disable BFD, which would otherwise make the router drop the routes when the agent stops.
+    router.run_birdc("disable bfd1");
+    let has_graceful_restart = || {
+        let output = router.run_birdc("show protocols all node");
+        output.contains("Restart time: 120")
     };
-    wait("the router may keep routes", || keeps() && answers());
+    wait_until("graceful restart is negotiated", || {
+        has_graceful_restart() && pod_responds()
+    });
     scene.agent.stop().unwrap();
-    assert!(answers(), "an agent that is away costs packets");
+    assert!(pod_responds(), "stopping the agent must not lose packets");
     scene.agent.restart().unwrap();
-    wait("the next agent has a session", || {
+    wait_until("the restarted agent has a session", || {
         session()["established"] == true
     });
-    assert!(answers(), "a session that begins again costs packets");
+    assert!(
+        pod_responds(),
+        "re-establishing the session must not lose packets"
+    );
 }
 
-/// The same with FRRouting, as `docs/bgp.md` has it.
-const FRR: &str = "\
+/// The FRRouting configuration for peering with the node, as shown in `docs/bgp.md`.
+const FRR_CONFIG: &str = "\
 router bgp 65010
  bgp router-id 192.168.56.1
  no bgp ebgp-requires-policy
@@ -277,8 +291,8 @@ router bgp 65010
   neighbor 192.168.56.101 activate
 ";
 
-/// The same by an interface alone.
-const UNNUMBERED: &str = "\
+/// The FRRouting configuration for BGP unnumbered, which identifies the peer only by an interface.
+const FRR_UNNUMBERED_CONFIG: &str = "\
 router bgp 65010
  bgp router-id 192.168.56.1
  no bgp ebgp-requires-policy
@@ -290,35 +304,39 @@ router bgp 65010
 ";
 
 #[test]
-fn frrouting_learns_them_too() {
-    frrouting(FRR, "ferry");
+fn frrouting_learns_vip_routes_by_bgp() {
+    assert_frrouting_learns_routes(FRR_CONFIG, "ferry");
 }
 
 #[test]
-fn frrouting_and_a_node_find_each_other_by_an_interface() {
-    frrouting(UNNUMBERED, "ferry, interface: eth0");
+fn frrouting_learns_vip_routes_by_bgp_unnumbered() {
+    assert_frrouting_learns_routes(FRR_UNNUMBERED_CONFIG, "ferry, interface: eth0");
 }
 
-/// A client finds a service by FRRouting, and BFD runs.
-fn frrouting(config: &str, password: &str) {
-    let lab = room();
-    // The daemons have a user of their own, who needs a place.
-    let place = tempfile::tempdir().unwrap();
-    let dir = place.path().display();
-    std::fs::write(place.path().join("frr.conf"), config).unwrap();
-    let client = lab.node("client");
-    client.sh(&format!("chown -R frr:frr {dir}")).unwrap();
-    let start = |name: &str, more: &str| {
+/// Runs FRRouting with `config` on the client. Asserts that the Service is reachable, that BFD
+/// comes up, and that the routes have their attributes.
+fn assert_frrouting_learns_routes(config: &str, password: &str) {
+    let lab = build_dual_stack_lab();
+    // The daemons run as the user `frr`, which needs a writable directory.
+    let run_dir = tempfile::tempdir().unwrap();
+    let dir = run_dir.path().display();
+    std::fs::write(run_dir.path().join("frr.conf"), config).unwrap();
+    let client = lab.netns("client");
+    client
+        .run_shell(&format!("chown -R frr:frr {dir}"))
+        .unwrap();
+    let start = |name: &str, extra_args: &str| {
         let args = format!(
-            "-f {dir}/frr.conf -z {dir}/zebra.sock --vty_socket {dir} -i {dir}/{name}.pid{more}"
+            "-f {dir}/frr.conf -z {dir}/zebra.sock --vty_socket {dir} -i {dir}/{name}.pid{extra_args}"
         );
         let args: Vec<&str> = args.split(' ').collect();
         let log = lab.dir().join(format!("{name}.log"));
         let program = format!("/usr/lib/frr/{name}");
-        let daemon = client.start(&program, &args, &log).unwrap();
-        // In order, as FRRouting's own script does: each registers with those before it.
-        let socket = place.path().join(format!("{name}.vty"));
-        wait(&format!("{name} has started"), || socket.exists());
+        let daemon = client.spawn_process(&program, &args, &log).unwrap();
+        // Start the daemons one at a time, as FRRouting's own script does: each registers with the
+        // earlier ones.
+        let socket = run_dir.path().join(format!("{name}.vty"));
+        wait_until(&format!("{name} has started"), || socket.exists());
         daemon
     };
     let control = format!(" --bfdctl {dir}/bfdd.sock");
@@ -327,31 +345,37 @@ fn frrouting(config: &str, password: &str) {
         start("bfdd", &control),
         start("bgpd", ""),
     ];
-    let (scene, service) = serve(lab, password);
-    wait("the client finds the address by its router", || {
+    let (scene, service) = start_with_bgp_service(lab, password);
+    wait_until("the client reaches the VIP by the learned route", || {
         scene.client().get(&service.url("/")).is_ok()
     });
-    wait("both hear each other by BFD", || {
+    wait_until("the BFD session is up", || {
         scene.status()["routers"][0]["bfd"]["up"] == true
     });
     let threads = format!(
         "cut -d' ' -f2,19 /proc/{}/task/*/stat || true",
         scene.status()["pid"]
     );
-    let threads = scene.lab.node(NODE).sh(&threads).unwrap();
+    let threads = scene.lab.netns(NODE).run_shell(&threads).unwrap();
     assert!(threads.contains("(bfd) -15"), "{threads}");
-    serve_six(&scene);
+    add_ipv6_service(&scene);
     for route in ["ipv4 unicast 10.99.7.0/32", "ipv6 unicast fd00:99::/128"] {
         let show = format!("vtysh --vty_socket {dir} -c 'show bgp {route}'");
-        wait(&format!("{route} has its attributes"), || {
-            let said = scene.lab.node("client").sh(&show).unwrap_or_default();
+        wait_until(&format!("{route} has its attributes"), || {
+            let output = scene
+                .lab
+                .netns("client")
+                .run_shell(&show)
+                .unwrap_or_default();
             let attributes = ["65010:7", "65010:1:2", " 4200000001 4200000001\n"];
-            attributes.iter().all(|it| said.contains(it))
+            attributes
+                .iter()
+                .all(|attribute| output.contains(attribute))
         });
     }
 }
 
-const GOBGP: &str = "\
+const GOBGP_CONFIG: &str = "\
 [global.config]
 as = 65010
 router-id = \"192.168.56.1\"
@@ -371,39 +395,39 @@ afi-safi-name = \"ipv6-unicast\"
 ";
 
 #[test]
-fn gobgp_learns_those_of_a_configuration_file() {
-    let lab = room();
+fn gobgp_learns_the_vips_defined_in_a_configuration_file() {
+    let lab = build_dual_stack_lab();
     let config = lab.dir().join("gobgp.toml");
-    std::fs::write(&config, GOBGP).unwrap();
-    let (client, log) = (lab.node("client"), lab.dir().join("gobgp.log"));
+    std::fs::write(&config, GOBGP_CONFIG).unwrap();
+    let (client, log) = (lab.netns("client"), lab.dir().join("gobgp.log"));
     let args = [Path::new("-t"), Path::new("toml"), Path::new("-f"), &config];
-    let _daemon = client.start("gobgpd", &args, &log).unwrap();
+    let _daemon = client.spawn_process("gobgpd", &args, &log).unwrap();
     let pod = lab.topology().pods[0].address;
-    let six = IpFamilies::Ipv6.primary(pod);
+    let pod_ipv6 = IpFamilies::Ipv6.primary_address(pod);
     let config = lab.dir().join("naru.yaml");
     let text = format!(
         "services: [{{frontend: '10.99.7.0:80', backends: ['{pod}:3000']}}, \
-         {{frontend: '[fd00:99::]:81', backends: ['[{six}]:3000']}}]\n\
+         {{frontend: '[fd00:99::]:81', backends: ['[{pod_ipv6}]:3000']}}]\n\
          bgp: {{asn: 4200000001, communities: ['65010:7'], \
          routers: [{{address: 192.168.56.1, asn: 65010, password: ferry}}, \
          {{address: 192.168.56.102, asn: 65010}}]}}\n"
     );
     std::fs::write(&config, text).unwrap();
     let args = ["--max-flows", "16384", "--config", config.to_str().unwrap()];
-    let options = AgentOptions::new(naru()).args(args);
-    let agent = lab.agent(NODE, options).unwrap();
+    let options = AgentOptions::new(naru_binary()).args(args);
+    let agent = lab.start_agent(NODE, options).unwrap();
     for (family, route) in [("ipv4", "10.99.7.0/32"), ("ipv6", "fd00:99::/128")] {
-        wait(&format!("it has {route}"), || {
+        wait_until(&format!("GoBGP has learned {route}"), || {
             let routes = client.run("gobgp", &["global", "rib", "-a", family]);
-            routes.is_ok_and(|it| it.contains(route) && it.contains("65010:7"))
+            routes.is_ok_and(|rib| rib.contains(route) && rib.contains("65010:7"))
         });
     }
-    let status = || agent.json(&["status"]).unwrap();
-    wait("the second router is missed", || {
+    let status = || agent.run_cli_json(&["status"]).unwrap();
+    wait_until("the second router is reported as down", || {
         status()["warnings"]
             .to_string()
             .contains("(192.168.56.102:179) is down")
     });
-    // Clients still come by the first.
+    // This is only a warning, because clients still arrive through the first router.
     assert_eq!(status()["troubles"], serde_json::json!([]));
 }

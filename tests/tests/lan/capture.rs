@@ -1,4 +1,4 @@
-//! What is seen on a machine's interface, packet by packet.
+//! Packet capture on an interface of a lab machine.
 
 use std::{
     io::Read,
@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use naru_lab::{Background, NetNs, UPLINK};
+use naru_lab::{BackgroundTask, NetNs, UPLINK};
 use nix::{ifaddrs::getifaddrs, sys::socket::bind};
 use socket2::{Domain, Protocol, Socket, Type};
 
@@ -15,115 +15,131 @@ const ETH_P_ALL: u16 = 3;
 const TCP: u8 = 6;
 const UDP: u8 = 17;
 
-/// Records the frames of a machine, in both directions, until told to stop.
-pub struct Capture(Background<Vec<Vec<u8>>>);
+/// A running capture of the frames that an interface sends and receives.
+pub struct Capture(BackgroundTask<Vec<Vec<u8>>>);
 
 impl Capture {
-    /// Records its eth0 from now on.
+    /// Disables GRO on the machine's uplink and starts capturing there.
     pub fn start(machine: &NetNs) -> Self {
-        // Segments that the receiver has put together have no checksum any more.
+        // Segments merged by GRO no longer carry a valid checksum.
         let off = format!("ethtool -K {UPLINK} gro off");
-        machine.sh(&off).unwrap();
-        Self::on(machine, UPLINK)
+        machine.run_shell(&off).unwrap();
+        Self::start_on_device(machine, UPLINK)
     }
 
-    /// Records a device as it is from now on: what XDP sends back from the other end of its
-    /// cable, too, which that end itself never shows.
-    pub fn on(machine: &NetNs, device: &str) -> Self {
+    /// Starts capturing on `device` without changing its offload settings.
+    ///
+    /// Frames sent with `XDP_TX` never show up on the sending device; capture on its veth peer to
+    /// see them.
+    pub fn start_on_device(machine: &NetNs, device: &str) -> Self {
         let open = || {
             let protocol = Protocol::from(i32::from(ETH_P_ALL.to_be()));
             let socket = Socket::new(Domain::PACKET, Type::RAW, Some(protocol)).unwrap();
             let mut links = getifaddrs().unwrap();
-            let link = links.find_map(|it| {
-                let link = it.address?.as_link_addr().copied();
-                link.filter(|_| it.interface_name == device)
+            let link = links.find_map(|interface| {
+                let link = interface.address?.as_link_addr().copied();
+                link.filter(|_| interface.interface_name == device)
             });
             bind(socket.as_raw_fd(), &link.expect("an uplink")).unwrap();
             socket.set_recv_buffer_size(8 << 20).unwrap();
-            let pause = Some(Duration::from_millis(20));
-            socket.set_read_timeout(pause).unwrap();
+            let read_timeout = Some(Duration::from_millis(20));
+            socket.set_read_timeout(read_timeout).unwrap();
             socket
         };
-        let mut socket = machine.enter(open).unwrap();
-        Self(Background::run(machine, Vec::new(), move |shared| {
+        let mut socket = machine.run_inside(open).unwrap();
+        Self(BackgroundTask::spawn(machine, Vec::new(), move |shared| {
             let mut buffer = vec![0; 1 << 16];
             loop {
-                // What has arrived before the stop is read before the end.
-                let last = shared.is_stopped();
+                // Read the stop flag first, so that frames that arrived before the stop are still
+                // drained.
+                let is_last_pass = shared.is_stop_requested();
                 while let Ok(length) = socket.read(&mut buffer) {
-                    shared.lock().push(buffer[..length].to_vec());
+                    shared.lock_results().push(buffer[..length].to_vec());
                 }
-                if last {
+                if is_last_pass {
                     return Ok(());
                 }
             }
         }))
     }
 
-    /// The ARP frames so far.
-    pub fn arp(&self) -> Vec<Arp> {
-        let frames = self.0.so_far();
-        frames.iter().filter_map(|it| Arp::parse(it)).collect()
+    /// Returns the ARP frames captured so far.
+    pub fn arp_frames(&self) -> Vec<ArpFrame> {
+        let frames = self.0.snapshot();
+        frames
+            .iter()
+            .filter_map(|frame| ArpFrame::parse(frame))
+            .collect()
     }
 
-    /// Ends it; gives the IPv4 packets.
-    pub fn packets(self) -> Vec<Packet> {
+    /// Stops the capture and returns the captured IPv4 packets.
+    pub fn into_ipv4_packets(self) -> Vec<Ipv4Packet> {
         let frames = self.0.stop().unwrap();
-        frames.iter().filter_map(|it| Packet::parse(it)).collect()
+        frames
+            .iter()
+            .filter_map(|frame| Ipv4Packet::parse(frame))
+            .collect()
     }
 }
 
-/// An ARP frame.
+/// The addresses in a captured ARP frame.
 #[derive(Clone, Debug)]
-pub struct Arp {
-    pub to: [u8; 6],
-    pub sender: [u8; 6],
+pub struct ArpFrame {
+    pub destination_mac: [u8; 6],
+    pub sender_mac: [u8; 6],
     pub sender_ip: Ipv4Addr,
     pub target_ip: Ipv4Addr,
 }
 
-impl Arp {
+impl ArpFrame {
     fn parse(frame: &[u8]) -> Option<Self> {
-        let at = |from: usize| Some(Ipv4Addr::from(*frame.get(from..)?.first_chunk::<4>()?));
+        let ipv4_at =
+            |offset: usize| Some(Ipv4Addr::from(*frame.get(offset..)?.first_chunk::<4>()?));
         (frame.get(12..14)? == [0x08, 0x06]).then_some(())?;
         Some(Self {
-            to: *frame.first_chunk()?,
-            sender: *frame.get(22..)?.first_chunk()?,
-            sender_ip: at(28)?,
-            target_ip: at(38)?,
+            destination_mac: *frame.first_chunk()?,
+            sender_mac: *frame.get(22..)?.first_chunk()?,
+            sender_ip: ipv4_at(28)?,
+            target_ip: ipv4_at(38)?,
         })
     }
 
-    /// Whether it tells all of the LAN where an address is.
+    /// Returns whether this is a gratuitous ARP: a broadcast whose sender and target IPs are equal.
     pub fn is_gratuitous(&self) -> bool {
-        self.sender_ip == self.target_ip && self.to == [0xff; 6]
+        self.sender_ip == self.target_ip && self.destination_mac == [0xff; 6]
     }
 }
 
-/// An IPv4 packet over Ethernet.
+/// The header fields of a captured IPv4 packet.
 #[derive(Clone, Debug)]
-pub struct Packet {
+pub struct Ipv4Packet {
     pub src: SocketAddrV4,
     pub dst: SocketAddrV4,
     pub protocol: u8,
     pub ttl: u8,
-    /// Whether the checksums of both headers are right.
-    pub sound: bool,
+    /// Whether both the IP header checksum and the transport checksum are valid.
+    pub checksums_valid: bool,
 }
 
-impl Packet {
+impl Ipv4Packet {
     fn parse(frame: &[u8]) -> Option<Self> {
         (frame.get(12..14)? == [0x08, 0x00]).then_some(())?;
         let packet = &frame[14..];
-        let head = usize::from(packet.first()? & 0x0f) * 4;
+        let header_len = usize::from(packet.first()? & 0x0f) * 4;
         let length = usize::from(u16::from_be_bytes([*packet.get(2)?, *packet.get(3)?]));
-        let (header, payload) = packet.get(..length)?.split_at_checked(head)?;
-        let address =
-            |at: usize| Ipv4Addr::new(header[at], header[at + 1], header[at + 2], header[at + 3]);
+        let (header, payload) = packet.get(..length)?.split_at_checked(header_len)?;
+        let address = |offset: usize| {
+            Ipv4Addr::new(
+                header[offset],
+                header[offset + 1],
+                header[offset + 2],
+                header[offset + 3],
+            )
+        };
         let protocol = header[9];
-        let ports = matches!(protocol, TCP | UDP) && payload.len() >= 8;
-        let port = |at: usize| match ports {
-            true => u16::from_be_bytes([payload[at], payload[at + 1]]),
+        let has_ports = matches!(protocol, TCP | UDP) && payload.len() >= 8;
+        let port = |offset: usize| match has_ports {
+            true => u16::from_be_bytes([payload[offset], payload[offset + 1]]),
             false => 0,
         };
         let pseudo = [
@@ -132,24 +148,24 @@ impl Packet {
             &(payload.len() as u16).to_be_bytes(),
         ]
         .concat();
-        let transport = match protocol {
-            // Zero says that there is none.
+        let transport_valid = match protocol {
+            // A zero UDP checksum means that the sender computed none.
             UDP if payload.get(6..8) == Some(&[0, 0]) => true,
-            TCP | UDP => sum(&[&pseudo, payload]) == 0xffff,
-            _ => sum(&[payload]) == 0xffff,
+            TCP | UDP => ones_complement_sum(&[&pseudo, payload]) == 0xffff,
+            _ => ones_complement_sum(&[payload]) == 0xffff,
         };
         Some(Self {
             src: SocketAddrV4::new(address(12), port(0)),
             dst: SocketAddrV4::new(address(16), port(2)),
             protocol,
             ttl: header[8],
-            sound: sum(&[header]) == 0xffff && transport,
+            checksums_valid: ones_complement_sum(&[header]) == 0xffff && transport_valid,
         })
     }
 }
 
-/// The ones' complement sum (RFC 1071); each part but the last is of even length.
-fn sum(parts: &[&[u8]]) -> u32 {
+/// Returns the ones' complement sum (RFC 1071). Every part but the last must have an even length.
+fn ones_complement_sum(parts: &[&[u8]]) -> u32 {
     let mut sum = 0_u32;
     for pair in parts.iter().flat_map(|part| part.chunks(2)) {
         sum += u32::from(u16::from_be_bytes([pair[0], *pair.get(1).unwrap_or(&0)]));

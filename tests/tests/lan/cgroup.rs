@@ -1,4 +1,5 @@
-//! Clients on the node itself and in its pods, which the agent serves at their sockets.
+//! Helpers for clients on the node and in its pods, which are served by socket-level load balancing
+//! (cgroup hooks).
 
 use std::net::Ipv4Addr;
 
@@ -6,65 +7,72 @@ use naru_lab::{Cgroup, Topology};
 
 use crate::scene::{self, NODE, NetNs, Scene};
 
-/// The class room, with an agent that serves the cgroup of its node.
-pub struct Inside {
+/// The default scene, with the agent's socket hooks attached to the node's cgroup.
+pub struct CgroupScene {
     pub scene: Scene,
     pub cgroup: Cgroup,
 }
 
-impl Inside {
+impl CgroupScene {
     pub fn new() -> Self {
-        let (lab, manifests) = scene::set_up(Topology::nuc());
-        let cgroup = lab.cgroup(NODE).unwrap();
+        let (lab, manifests) = scene::build_lab(Topology::three_nodes_five_pods());
+        let cgroup = lab.create_cgroup(NODE).unwrap();
         let path = cgroup.path().display().to_string();
-        let scene = Scene::start(lab, manifests, &["--cgroup", &path]);
+        let scene = Scene::start_agent(lab, manifests, &["--cgroup", &path]);
         Self { scene, cgroup }
     }
 
-    /// The node, and a pod on it.
-    pub fn machines(&self) -> [NetNs; 2] {
-        let pod = self.scene.first(true).name;
-        [NODE, &pod].map(|it| self.scene.lab.node(it).clone())
+    /// Returns the network namespaces of the agent's node and of one pod on it.
+    pub fn node_and_pod(&self) -> [NetNs; 2] {
+        let pod = self.scene.first_pod(true).name;
+        [NODE, &pod].map(|name| self.scene.lab.netns(name).clone())
     }
 
-    /// A shell's lines in the cgroup, on a machine; what they print.
-    pub fn shell(&self, machine: &NetNs, lines: &str) -> naru_lab::Result<String> {
-        let said = self.cgroup.run(machine.command("sh"), lines);
-        said.map(|it| it.trim().to_owned())
+    /// Runs a shell script in the cgroup and in the machine's network namespace. Returns its
+    /// trimmed output.
+    pub fn run_shell(&self, machine: &NetNs, script: &str) -> naru_lab::Result<String> {
+        let output = self.cgroup.run_script(machine.command("sh"), script);
+        output.map(|stdout| stdout.trim().to_owned())
     }
 
-    /// What is printed there by a program in Python.
-    pub fn python(&self, machine: &NetNs, program: &str) -> Vec<String> {
-        let said = self.shell(machine, &format!("exec python3 -c '{program}'"));
-        said.unwrap().lines().map(str::to_owned).collect()
+    /// Runs a Python program in the cgroup and in the machine's network namespace. Returns its
+    /// output lines.
+    pub fn run_python(&self, machine: &NetNs, program: &str) -> Vec<String> {
+        let output = self.run_shell(machine, &format!("exec python3 -c '{program}'"));
+        output.unwrap().lines().map(str::to_owned).collect()
     }
 
-    /// Who answers ten requests from there, each on a connection of its own.
-    pub fn ten(&self, machine: &NetNs, url: &str) -> Vec<String> {
+    /// Sends ten HTTP requests from the cgroup, each on a new connection. Returns the names of the
+    /// responding pods.
+    pub fn curl_ten_times(&self, machine: &NetNs, url: &str) -> Vec<String> {
         let curl = format!("for n in 0 1 2 3 4 5 6 7 8 9; do curl -sS --max-time 3 {url}; done");
-        let said = self.shell(machine, &curl).unwrap();
-        said.lines().map(str::to_owned).collect()
+        let output = self.run_shell(machine, &curl).unwrap();
+        output.lines().map(str::to_owned).collect()
     }
 
-    /// Who answers at port 80 of an address on TCP and UDP, connected and not.
-    pub fn answers(&self, machine: &NetNs, at: Ipv4Addr) -> Vec<String> {
-        let datagrams = |ask: &str| {
+    /// Returns the pods that respond on port 80 of `address`, and asserts that TCP, connected UDP
+    /// and unconnected UDP all reach the same set.
+    pub fn responding_pods(&self, machine: &NetNs, address: Ipv4Addr) -> Vec<String> {
+        let datagrams = |send_code: &str| {
             let program = format!(
                 "import socket
-to = (\"{at}\", 80)
+to = (\"{address}\", 80)
 for _ in range(6):
-    s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); s.settimeout(3); {ask}
+    s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); s.settimeout(3); {send_code}
     data, peer = s.recvfrom(99); assert peer == to, peer; print(data.decode())"
             );
-            self.python(machine, &program)
+            self.run_python(machine, &program)
         };
-        let tcp = self.ten(machine, &format!("http://{at}/"));
+        let tcp = self.curl_ten_times(machine, &format!("http://{address}/"));
         let connected = datagrams("s.connect(to); s.send(b\"who?\")");
         let mut pods = [tcp, connected, datagrams("s.sendto(b\"who?\", to)")];
-        // Each way on its own has to reach all of them.
-        pods.iter_mut().for_each(|it| it.sort());
+        // Each of the three socket types must reach all of the pods.
+        pods.iter_mut().for_each(|names| names.sort());
         pods.iter_mut().for_each(Vec::dedup);
-        assert!(pods.iter().all(|it| *it == pods[0]), "{at}: {pods:?}");
+        assert!(
+            pods.iter().all(|names| *names == pods[0]),
+            "{address}: {pods:?}"
+        );
         pods[0].clone()
     }
 }

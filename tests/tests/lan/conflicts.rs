@@ -1,4 +1,5 @@
-//! Addresses that no Service can have: those of other machines on the LAN, and the LAN's own.
+//! Addresses that no Service may use: those of other hosts on the LAN, and the subnet's network and
+//! broadcast addresses.
 
 use std::{thread::sleep, time::Duration};
 
@@ -6,7 +7,7 @@ use naru_lab::{ServiceSpec, UPLINK};
 
 use crate::{
     capture::Capture,
-    scene::{CLIENT_ADDRESS, NODE, Scene, answers, rows, text, wait},
+    scene::{CLIENT_ADDRESS, NODE, Scene, count_responses, json_rows, string_field, wait_until},
 };
 
 const POOLS: &str = "\
@@ -19,125 +20,141 @@ apiVersion: metallb.io/v1beta1
 kind: L2Advertisement
 metadata: {name: lan, namespace: metallb-system}
 ";
-/// An address that two want.
-const WANTED: &str = "192.168.56.50";
+/// An address that both a Service and another host use.
+const CONTESTED_IP: &str = "192.168.56.50";
 
-/// The service `web`, or another one with the same pod behind it.
-fn service(name: &str, last: u8) -> ServiceSpec {
-    ServiceSpec::new(name, [192, 168, 56, last].into(), 80, 3000)
+/// Returns a Service that requests the address `192.168.56.<last_octet>`.
+fn service_requesting_ip(name: &str, last_octet: u8) -> ServiceSpec {
+    ServiceSpec::new(name, [192, 168, 56, last_octet].into(), 80, 3000)
 }
 
 impl Scene {
-    /// Whether a warning says all of this.
-    fn warns(&self, words: &[&str]) -> bool {
+    /// Returns whether a single warning in `naru status` contains all of `fragments`.
+    fn has_warning(&self, fragments: &[&str]) -> bool {
         let status = self.status();
-        let mut warnings = rows(&status["warnings"]).iter();
-        warnings.any(|it| words.iter().all(|word| it.to_string().contains(word)))
+        let mut warnings = json_rows(&status["warnings"]).iter();
+        warnings.any(|warning| {
+            fragments
+                .iter()
+                .all(|fragment| warning.to_string().contains(fragment))
+        })
     }
 
-    /// Waits until a service is announced, and asks it.
+    /// Waits until the Service's VIP resolves, then asserts that requests to it succeed.
     fn assert_served(&self, service: &ServiceSpec) {
-        wait("it is announced", || {
-            self.client().resolve(service.address.into()).is_ok()
+        wait_until("the VIP is announced", || {
+            self.client().resolve_mac(service.address.into()).is_ok()
         });
-        answers(&self.lab, &service.url("/"), 6);
+        count_responses(&self.lab, &service.url("/"), 6);
     }
 }
 
 #[test]
-fn a_pool_gives_out_what_nobody_else_has_alone() {
+fn a_pool_skips_network_and_broadcast_addresses_and_addresses_used_by_other_hosts() {
     let scene = Scene::with_apps(&["web", "asks", "edge"], 1, POOLS, &[]);
-    // .0 is the network's, .1 the client's, .255 everybody's.
-    let web = service("web", 2).from_pool();
-    scene.expose(&web);
+    // .0 is the network address, .1 belongs to the client, and .255 is the broadcast address.
+    let web = service_requesting_ip("web", 2).with_pool_address();
+    scene.expose_service(&web);
     scene.assert_served(&web);
-    for (name, last, why) in [
+    for (name, last_octet, reason) in [
         ("asks", 1, "hardware address "),
         ("edge", 255, "the broadcast address"),
     ] {
-        scene.expose(&service(name, last));
-        wait("it is refused with the reason", || {
-            scene.warns(&[&format!("default/{name}"), why])
+        scene.expose_service(&service_requesting_ip(name, last_octet));
+        wait_until("a warning gives the reason for the refusal", || {
+            scene.has_warning(&[&format!("default/{name}"), reason])
         });
     }
-    // The client itself is found as before.
+    // The client is still reachable at its address.
     let ping = format!("ping -c1 -W2 {CLIENT_ADDRESS}");
-    scene.lab.node("nuc02").sh(&ping).unwrap();
+    scene.lab.netns("nuc02").run_shell(&ping).unwrap();
 }
 
 #[test]
-fn an_address_is_announced_on_a_link_once_nobody_else_has_it_there() {
+fn a_vip_is_not_announced_while_another_host_on_the_link_uses_the_address() {
     let scene = Scene::with_apps(&["web"], 1, "", &[]);
-    let web = service("web", 50);
-    let station = scene.lab.node("client");
-    let capture = Capture::start(station);
-    let node = scene.node().mac(UPLINK).unwrap();
+    let web = service_requesting_ip("web", 50);
+    let other_host = scene.lab.netns("client");
+    let capture = Capture::start(other_host);
+    let node_mac = scene.node().mac_address(UPLINK).unwrap();
     let claims = || {
-        let mut claims = capture.arp();
-        claims.retain(|it| it.sender == node && it.sender_ip == web.address);
+        let mut claims = capture.arp_frames();
+        claims.retain(|frame| frame.sender_mac == node_mac && frame.sender_ip == web.address);
         claims.len()
     };
-    let has = |what| {
-        let line = format!("address {what} {WANTED}/32 dev {UPLINK}");
-        station.ip(&line).unwrap();
+    let change_host_address = |action| {
+        let line = format!("address {action} {CONTESTED_IP}/32 dev {UPLINK}");
+        other_host.run_ip_batch(&line).unwrap();
     };
-    let refused = || scene.warns(&[WANTED, "hardware address "]);
-    has("add");
-    scene.expose(&web);
-    wait("the status names the station", refused);
-    assert!(scene.announced().is_empty());
-    has("del");
+    let reports_conflict = || scene.has_warning(&[CONTESTED_IP, "hardware address "]);
+    change_host_address("add");
+    scene.expose_service(&web);
+    wait_until("the status reports the conflicting host", reports_conflict);
+    assert!(scene.announced_vips().is_empty());
+    change_host_address("del");
     scene.assert_served(&web);
-    scene.manifests.withdraw("web").unwrap();
-    wait("it is given up", || scene.announced().is_empty());
+    scene.manifests.remove_service("web").unwrap();
+    wait_until("the VIP is released", || scene.announced_vips().is_empty());
 
-    // What is new while the cable is out is asked for when it is in.
+    // A VIP that is added while the link is down is checked for conflicts when the link comes up.
     let before = claims();
-    scene.lab.cut(NODE).unwrap();
-    scene.expose(&web);
+    scene.lab.unplug_cable(NODE).unwrap();
+    scene.expose_service(&web);
     sleep(Duration::from_secs(1));
-    has("add");
-    scene.lab.heal(NODE).unwrap();
-    wait("the status names the station again", refused);
+    change_host_address("add");
+    scene.lab.replug_cable(NODE).unwrap();
+    wait_until(
+        "the status reports the conflict for the new VIP",
+        reports_conflict,
+    );
     assert_eq!(claims(), before);
-    has("del");
-    wait("it is announced", || claims() > before);
+    change_host_address("del");
+    wait_until("the VIP is announced", || claims() > before);
 
-    // So is what this node had before: somebody else may have taken it meanwhile.
-    scene.lab.cut(NODE).unwrap();
+    // A VIP that the node already announced is checked again too: another host may have taken it
+    // during the outage.
+    scene.lab.unplug_cable(NODE).unwrap();
     sleep(Duration::from_secs(1));
     let before = claims();
-    has("add");
-    scene.lab.heal(NODE).unwrap();
-    wait("the status names the station once more", refused);
+    change_host_address("add");
+    scene.lab.replug_cable(NODE).unwrap();
+    wait_until(
+        "the status reports the conflict for the old VIP",
+        reports_conflict,
+    );
     assert_eq!(claims(), before);
 }
 
 #[test]
-fn a_station_on_one_interface_leaves_the_address_on_the_others() {
+fn an_address_conflict_on_one_interface_leaves_the_vip_announced_on_the_others() {
     let scene = Scene::with_apps(&["web"], 1, "", &["--interface", "eth*"]);
-    let web = service("web", 50);
-    scene.expose(&web);
+    let web = service_requesting_ip("web", 50);
+    scene.expose_service(&web);
     scene.assert_served(&web);
 
-    // Another LAN, where somebody has the address already, who keeps it to that LAN.
-    let station = scene.lab.node("nuc03");
-    let quiet = [("ipv4/conf/all/arp_ignore", "1")];
-    station.sysctl(&quiet).unwrap();
-    let peer = station.name();
-    let cable = format!("link add eth9 type veth peer name far9 netns {peer}");
-    scene.node().ip(&cable).unwrap();
-    let taken = format!("address add {WANTED}/32 dev far9\nlink set far9 up\n");
-    station.ip(&taken).unwrap();
-    scene.node().ip("link set eth9 up").unwrap();
+    // Add a second LAN on which a host already has the address. `arp_ignore` stops that host from
+    // answering for it on the first LAN.
+    let other_host = scene.lab.netns("nuc03");
+    let arp_ignore = [("ipv4/conf/all/arp_ignore", "1")];
+    other_host.set_sysctls(&arp_ignore).unwrap();
+    let peer = other_host.name();
+    let add_veth = format!("link add eth9 type veth peer name far9 netns {peer}");
+    scene.node().run_ip_batch(&add_veth).unwrap();
+    let taken = format!("address add {CONTESTED_IP}/32 dev far9\nlink set far9 up\n");
+    other_host.run_ip_batch(&taken).unwrap();
+    scene.node().run_ip_batch("link set eth9 up").unwrap();
     let words = [
         "192.168.56.50 is not announced on every interface",
         "hardware address ",
     ];
-    wait("the status tells of it", || scene.warns(&words));
+    wait_until("the status reports the conflict", || {
+        scene.has_warning(&words)
+    });
     let status = scene.status();
-    let announced = rows(&status["announced"]).iter();
-    let on: Vec<_> = announced.map(|it| text(it, "interface")).collect();
-    assert_eq!(on, [UPLINK], "{status}");
-    answers(&scene.lab, &web.url("/"), 3);
+    let announced = json_rows(&status["announced"]).iter();
+    let interfaces: Vec<_> = announced
+        .map(|row| string_field(row, "interface"))
+        .collect();
+    assert_eq!(interfaces, [UPLINK], "{status}");
+    count_responses(&scene.lab, &web.url("/"), 3);
 }

@@ -1,4 +1,5 @@
-//! The agent as a service: what it tells systemd, what signals do, what the package has it run.
+//! The agent as a system daemon: systemd notifications, signal handling, and the arguments in the
+//! Debian package.
 
 use std::{
     fs,
@@ -13,90 +14,104 @@ use nix::{
 };
 use serde_json::{Value, json};
 
-use crate::scene::{self, NODE, PATIENCE, START, Scene, naru_on, rows, wait, wait_for};
+use crate::scene::{
+    self, NODE, START_TIMEOUT, Scene, WAIT_TIMEOUT, json_rows, naru_command, wait_until,
+    wait_with_timeout,
+};
 
 #[test]
-fn a_hangup_has_the_source_read_anew_and_the_service_manager_is_told_of_each_step() {
-    let (lab, manifests) = scene::set_up(scene::class_room(1));
+fn sighup_reloads_the_manifests_and_systemd_is_notified_of_each_state() {
+    let (lab, manifests) = scene::build_lab(scene::topology_with_pods(1));
     let path = lab.dir().join("notify");
     let manager = UnixDatagram::bind(&path).unwrap();
-    manager.set_read_timeout(Some(PATIENCE)).unwrap();
-    let is_told = |expected: &str| {
+    manager.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    let assert_notified = |expected: &str| {
         let mut buffer = [0; 256];
         let length = manager.recv(&mut buffer).unwrap();
         assert_eq!(String::from_utf8_lossy(&buffer[..length]).trim(), expected);
     };
-    let options = scene::options(&manifests).env("NOTIFY_SOCKET", path);
+    let options = scene::agent_options(&manifests).env("NOTIFY_SOCKET", path);
     let scene = Scene {
-        agent: lab.agent(NODE, options).unwrap(),
+        agent: lab.start_agent(NODE, options).unwrap(),
         manifests,
         lab,
     };
-    is_told("READY=1");
+    assert_notified("READY=1");
     let pid = scene.agent.pid();
 
-    let refusals = || scene.agent.log().matches("WARN nest-server.yaml:1").count();
-    // With a service that was valid.
+    let refusals = || {
+        scene
+            .agent
+            .read_log()
+            .matches("WARN nest-server.yaml:1")
+            .count()
+    };
+    // Corrupt the manifest of a Service that was valid.
     let broken = scene.manifests.dir().join("nest-server.yaml");
     let valid = fs::read(&broken).unwrap();
     fs::write(&broken, "kind: [").unwrap();
-    wait("the broken manifest is refused", || refusals() == 1);
+    wait_until("the broken manifest is refused", || refusals() == 1);
     scene.agent.reload().unwrap();
-    is_told("RELOADING=1");
-    is_told("READY=1");
-    assert_eq!(refusals(), 2, "it is read once more, as it has not changed");
-    let services = scene.json("services");
-    assert_eq!(rows(&services).len(), 2, "nothing is lost by that");
+    assert_notified("RELOADING=1");
+    assert_notified("READY=1");
+    assert_eq!(refusals(), 2, "SIGHUP must reread the unchanged file");
+    let services = scene.cli_json("services");
+    assert_eq!(
+        json_rows(&services).len(),
+        2,
+        "the reload must keep both Services"
+    );
     fs::write(&broken, valid).unwrap();
-    wait("later changes are followed", || {
+    wait_until("later changes are still applied", || {
         scene.status()["source"]["problems"] == json!([])
     });
 
     assert_eq!(scene.agent.pid(), pid);
     scene.agent.stop().unwrap();
-    is_told("STOPPING=1");
-    let log = scene.agent.log();
-    assert!(!log.contains('\x1b'), "colours in a file: {log}");
+    assert_notified("STOPPING=1");
+    let log = scene.agent.read_log();
+    assert!(!log.contains('\x1b'), "ANSI colours in a log file: {log}");
 }
 
-/// An agent as one types it, on the node.
-fn agent(lab: &Lab, args: &str) -> Child {
+/// Spawns `naru agent` on the node with the space-separated `args`, without the lab's default
+/// flags.
+fn spawn_agent(lab: &Lab, args: &str) -> Child {
     let args: Vec<&str> = ["agent"].into_iter().chain(args.split(' ')).collect();
-    let mut command = naru_on(lab, NODE, &args);
+    let mut command = naru_command(lab, NODE, &args);
     command.stderr(Stdio::null()).spawn().unwrap()
 }
 
 #[test]
-fn the_arguments_of_the_package_serve_by_the_interface_of_the_default_route() {
-    let lab = Lab::build(scene::class_room(1)).unwrap();
-    lab.node(NODE)
-        .ip("route add default via 192.168.56.1")
+fn the_debian_packages_default_arguments_attach_to_the_default_route_interface() {
+    let lab = Lab::build(scene::topology_with_pods(1)).unwrap();
+    lab.netns(NODE)
+        .run_ip_batch("route add default via 192.168.56.1")
         .unwrap();
     let file = include_str!("../../../crates/naru/debian/naru.env");
     let mut lines = file.lines();
-    let args = lines.find_map(|it| it.strip_prefix("NARU_ARGS=\"")?.strip_suffix('"'));
+    let args = lines.find_map(|line| line.strip_prefix("NARU_ARGS=\"")?.strip_suffix('"'));
     let manifests = lab.dir().join("manifests");
     fs::create_dir(&manifests).unwrap();
     let manifests = manifests.display().to_string();
     let args = args.unwrap().replace("/etc/naru/manifests", &manifests);
-    let mut agent = agent(&lab, &args);
-    wait_for(START, "it serves by the uplink", || {
-        assert!(agent.try_wait().unwrap().is_none(), "it has ended");
-        let output = naru_on(&lab, NODE, &["status", "-o", "json"]).output();
+    let mut agent = spawn_agent(&lab, &args);
+    wait_with_timeout(START_TIMEOUT, "the agent is attached to the uplink", || {
+        assert!(agent.try_wait().unwrap().is_none(), "the agent has exited");
+        let output = naru_command(&lab, NODE, &["status", "-o", "json"]).output();
         let status = serde_json::from_slice::<Value>(&output.unwrap().stdout);
-        status.is_ok_and(|it| it["attachments"][0]["interface"] == UPLINK)
+        status.is_ok_and(|status| status["attachments"][0]["interface"] == UPLINK)
     });
     agent.kill().unwrap();
     agent.wait().unwrap();
-    let detached = naru_on(&lab, NODE, &["detach"]).output().unwrap();
+    let detached = naru_command(&lab, NODE, &["detach"]).output().unwrap();
     assert!(detached.status.success(), "{detached:?}");
 }
 
 #[test]
-fn an_agent_that_waits_for_a_cluster_ends_when_it_is_told_to() {
-    let lab = Lab::build(scene::class_room(1)).unwrap();
+fn an_agent_waiting_for_an_unreachable_api_server_exits_cleanly_on_sigterm() {
+    let lab = Lab::build(scene::topology_with_pods(1)).unwrap();
     let file = lab.dir().join("kubeconfig");
-    // Nobody has this address.
+    // No host in the lab has the API server's address.
     let config = "
 clusters: [{name: c, cluster: {server: 'https://192.168.56.250:6443'}}]
 contexts: [{name: c, context: {cluster: c, user: u}}]
@@ -108,11 +123,11 @@ current-context: c
         "--kubernetes --kubeconfig {} --interface {UPLINK}",
         file.display()
     );
-    let mut agent = agent(&lab, &args);
+    let mut agent = spawn_agent(&lab, &args);
     let lock = lab.dir().join("by-hand/agent.lock");
-    wait_for(START, "it has started", || lock.exists());
+    wait_with_timeout(START_TIMEOUT, "the agent has started", || lock.exists());
     let pid = Pid::from_raw(agent.id().try_into().unwrap());
     kill(pid, Signal::SIGTERM).unwrap();
-    wait("it ends", || agent.try_wait().unwrap().is_some());
+    wait_until("the agent exits", || agent.try_wait().unwrap().is_some());
     assert!(agent.wait().unwrap().success());
 }

@@ -1,4 +1,5 @@
-//! The agent finds its interfaces, follows them, and announces only where clients can be.
+//! The agent discovers its interfaces, tracks their changes, and announces VIPs only on those that
+//! can have clients.
 
 use std::{collections::BTreeMap, fs, net::Ipv4Addr, os::unix::fs::MetadataExt};
 
@@ -6,61 +7,70 @@ use naru_lab::{Lab, Manifests, NetNs, ServiceSpec, TUNNEL, Topology, UPLINK};
 use serde_json::json;
 
 use crate::{
-    agent_restart::Busy,
+    agent_restart::BackgroundTraffic,
     capture::Capture,
     probe,
     scene::{
-        self, CLIENT_ADDRESS, NODE, NODE_ADDRESS, Scene, TUNNEL_ADDRESS, URL, VIP, assert_everyone,
-        assert_says, rows, text, wait,
+        self, CLIENT_ADDRESS, NODE, NODE_ADDRESS, Scene, TUNNEL_ADDRESS, URL, VIP,
+        assert_contains_all, assert_same_pods, json_rows, string_field, wait_until,
     },
 };
 
 impl Scene {
     /// Starts the agent with exactly these arguments: the lab adds no `--interface`.
-    pub fn discovering(lab: Lab, manifests: Manifests, args: &[&str]) -> Self {
-        let options = scene::options(&manifests).discovering().args(args);
+    pub fn start_with_discovery(lab: Lab, manifests: Manifests, args: &[&str]) -> Self {
+        let options = scene::agent_options(&manifests)
+            .with_interface_discovery()
+            .args(args);
         Self {
-            agent: lab.agent(NODE, options).unwrap(),
+            agent: lab.start_agent(NODE, options).unwrap(),
             manifests,
             lab,
         }
     }
 
     /// Returns the names of the attached interfaces, sorted.
-    pub fn attached(&self) -> Vec<String> {
-        self.interfaces_in("attachments")
+    pub fn attached_interfaces(&self) -> Vec<String> {
+        self.interfaces_in_status_list("attachments")
     }
 
-    fn interfaces_in(&self, list: &str) -> Vec<String> {
+    fn interfaces_in_status_list(&self, list: &str) -> Vec<String> {
         let status = self.status();
-        let rows = rows(&status[list]).iter();
-        rows.map(|row| text(row, "interface").to_owned()).collect()
+        let rows = json_rows(&status[list]).iter();
+        rows.map(|row| string_field(row, "interface").to_owned())
+            .collect()
     }
 
-    /// Waits until the virtual IP is announced on exactly these interfaces.
+    /// Waits until the VIP is announced on exactly these interfaces.
     fn wait_announced_on(&self, interfaces: &[&str]) {
-        wait(&format!("announced on {interfaces:?}"), || {
-            self.interfaces_in("announced") == interfaces
+        wait_until(&format!("announced on {interfaces:?}"), || {
+            self.interfaces_in_status_list("announced") == interfaces
         });
     }
 
-    /// Waits until no backend is excluded, then expects an answer from every pod.
+    /// Waits until all backends are ready and the VIP is announced, then asserts that every pod
+    /// responds.
     pub fn assert_all_pods_serve(&self) {
-        wait("all backends are ready and announced", || {
-            let backends = self.json("backends");
-            let mut backends = rows(&backends).iter();
-            backends.all(|row| row["condition"] == "ready") && !self.announced().is_empty()
+        wait_until("all backends are ready and announced", || {
+            let backends = self.cli_json("backends");
+            let mut backends = json_rows(&backends).iter();
+            backends.all(|row| row["condition"] == "ready") && !self.announced_vips().is_empty()
         });
-        // The self-test takes turns of the round robin, too.
-        assert_everyone(self.answers(4 * self.pods().len()).keys(), self.pods());
+        // The agent's path probes advance the round-robin counter too, so send several requests per
+        // pod.
+        assert_same_pods(
+            self.count_responses(4 * self.pods().len()).keys(),
+            self.pods(),
+        );
     }
 
-    /// Returns the inode of each link pinned for a tunnel. Attaching again would create new ones.
-    fn tunnel_pins(&self) -> BTreeMap<String, u64> {
+    /// Returns the inode of each BPF link pinned for the tunnel device. Reattaching would change
+    /// the inodes.
+    fn tunnel_link_inodes(&self) -> BTreeMap<String, u64> {
         let attachments = self.status()["attachments"].take();
         let suffix = format!(
             "@{}",
-            scene::row(&attachments, "interface", TUNNEL)["ifindex"]
+            scene::find_row(&attachments, "interface", TUNNEL)["ifindex"]
         );
         let pins = fs::read_dir(self.agent.pin_dir().join("links")).unwrap();
         pins.map(Result::unwrap)
@@ -74,41 +84,43 @@ impl Scene {
             .collect()
     }
 
-    /// Returns the client address that a pod on another node sees.
+    /// Returns the source address that a pod on another node sees for the client's connection.
     fn source_at_remote_pod(&self) -> Ipv4Addr {
-        let mut answers = (0..20).map(|_| probe::seen_as(&mut self.connect()));
-        let (_, seen) = answers.find(|(pod, _)| self.pod(pod).node != NODE).unwrap();
-        seen.ip().to_string().parse().unwrap()
+        let mut answers = (0..20).map(|_| probe::query_pod_and_source(&mut self.connect()));
+        let (_, source) = answers.find(|(pod, _)| self.pod(pod).node != NODE).unwrap();
+        source.ip().to_string().parse().unwrap()
     }
 }
 
 pub fn add_default_route(node: &NetNs) {
     let route = format!("route add default via {CLIENT_ADDRESS}");
-    node.ip(&route).unwrap();
+    node.run_ip_batch(&route).unwrap();
 }
 
 /// Connects `eth1` of the agent's node to another machine, as 172.16.0.1 and 172.16.0.2.
-pub fn add_second_card(lab: &Lab, machine: &str) {
-    let (node, other) = (lab.node(NODE), lab.node(machine));
+pub fn add_second_nic(lab: &Lab, machine: &str) {
+    let (node, other) = (lab.netns(NODE), lab.netns(machine));
     let peer = other.name();
-    node.ip(&format!(
+    node.run_ip_batch(&format!(
         "link add eth1 type veth peer name eth1 netns {peer}"
     ))
     .unwrap();
-    for (end, last) in [(node, 1), (other, 2)] {
-        end.ip(&format!(
-            "address add 172.16.0.{last}/24 dev eth1\nlink set eth1 up"
+    for (end, last_octet) in [(node, 1), (other, 2)] {
+        end.run_ip_batch(&format!(
+            "address add 172.16.0.{last_octet}/24 dev eth1\nlink set eth1 up"
         ))
         .unwrap();
     }
 }
 
 fn delete_tunnel(lab: &Lab) {
-    lab.node(NODE).ip(&format!("link delete {TUNNEL}")).unwrap();
+    lab.netns(NODE)
+        .run_ip_batch(&format!("link delete {TUNNEL}"))
+        .unwrap();
 }
 
-/// Creates the node's tunnel as flanneld does. With a `source`, it has no address, and its routes have
-/// that one.
+/// Creates the node's VXLAN device as flanneld does. If `source` is given, the device gets no
+/// address and its routes use `source` as their preferred source.
 fn create_tunnel(lab: &Lab, source: Option<Ipv4Addr>) {
     let mac = |node: u8| format!("0a:58:0a:f4:{node:02x}:00");
     let mut script = format!(
@@ -128,144 +140,155 @@ fn create_tunnel(lab: &Lab, source: Option<Ipv4Addr>) {
              ip route add {gateway}/24 via {gateway} dev {TUNNEL} onlink {source}\n"
         );
     }
-    lab.node(NODE).sh(&script).unwrap();
+    lab.netns(NODE).run_shell(&script).unwrap();
 }
 
 #[test]
 fn a_pod_tunnel_is_attached_when_it_appears_and_stays_attached_across_a_restart() {
-    let (lab, manifests) = scene::set_up(Topology::nuc().with_vxlan());
-    // Until the tunnel exists, the default route claims to lead to the pods.
+    let (lab, manifests) = scene::build_lab(Topology::three_nodes_five_pods().with_vxlan());
+    // Until the tunnel exists, the pod networks match the default route.
     delete_tunnel(&lab);
-    add_default_route(lab.node(NODE));
-    let scene = Scene::discovering(lab, manifests, &["--attach", "native"]);
-    assert_eq!(scene.attached(), [UPLINK]);
+    add_default_route(lab.netns(NODE));
+    let scene = Scene::start_with_discovery(lab, manifests, &["--attach", "native"]);
+    assert_eq!(scene.attached_interfaces(), [UPLINK]);
 
     create_tunnel(&scene.lab, None);
-    let in_tunnel = Capture::on(scene.node(), TUNNEL);
-    // The agent answers nothing while the verifier checks its program for generic XDP.
-    wait("the agent has loaded the program", || {
-        let shown = scene.node().sh(&format!("ip link show {TUNNEL}"));
+    let in_tunnel = Capture::start_on_device(scene.node(), TUNNEL);
+    // The agent does not answer queries while the verifier checks its generic XDP program.
+    wait_until("the agent has loaded the program", || {
+        let shown = scene.node().run_shell(&format!("ip link show {TUNNEL}"));
         shown.unwrap().contains("xdpgeneric")
     });
-    wait("the tunnel is attached", || {
-        scene.attached() == [UPLINK, TUNNEL]
+    wait_until("the tunnel is attached", || {
+        scene.attached_interfaces() == [UPLINK, TUNNEL]
     });
     scene.assert_all_pods_serve();
     assert_eq!(scene.source_at_remote_pod(), TUNNEL_ADDRESS);
     assert_eq!(scene.status()["attachments"][0]["native"], true);
     assert_eq!(scene.status()["warnings"], json!([]));
 
-    let pins = scene.tunnel_pins();
+    let pins = scene.tunnel_link_inodes();
     assert_eq!(pins.len(), 3, "{pins:?}");
-    scene.set_endpoints(&scene.by(true));
+    scene.set_endpoints(&scene.pods_by_locality(true));
     scene.agent.restart().unwrap();
-    assert_eq!(scene.tunnel_pins(), pins, "no backend is behind it now");
+    assert_eq!(
+        scene.tunnel_link_inodes(),
+        pins,
+        "the tunnel must stay attached without backends behind it"
+    );
     scene.set_endpoints(scene.pods());
-    let busy = Busy::start(&scene);
+    let traffic = BackgroundTraffic::start(&scene);
     scene.agent.restart().unwrap();
-    busy.end();
-    assert_eq!(scene.tunnel_pins(), pins);
+    traffic.stop_and_assert_no_loss();
+    assert_eq!(scene.tunnel_link_inodes(), pins);
     scene.wait_announced_on(&[UPLINK]);
-    let arp = in_tunnel.arp();
+    let arp = in_tunnel.arp_frames();
     assert!(arp.is_empty(), "{arp:?}");
     drop(in_tunnel);
 
-    // The new tunnel has another index, and no address of its own.
+    // The recreated tunnel has a new ifindex and no address of its own.
     let bridge = Ipv4Addr::new(10, 244, 1, 1);
     delete_tunnel(&scene.lab);
-    wait("the tunnel is gone", || scene.attached() == [UPLINK]);
+    wait_until("the tunnel is gone", || {
+        scene.attached_interfaces() == [UPLINK]
+    });
     create_tunnel(&scene.lab, Some(bridge));
-    wait("it is attached again", || {
-        scene.attached() == [UPLINK, TUNNEL]
+    wait_until("the tunnel is attached again", || {
+        scene.attached_interfaces() == [UPLINK, TUNNEL]
     });
     scene.assert_all_pods_serve();
     assert_eq!(scene.source_at_remote_pod(), bridge);
 }
 
 #[test]
-fn a_named_tunnel_is_waited_for_and_its_backends_get_no_connections_until_it_is_attached() {
-    let (lab, manifests) = scene::set_up(Topology::nuc().with_vxlan());
+fn backends_behind_a_configured_but_missing_tunnel_get_no_connections_until_it_appears() {
+    let (lab, manifests) = scene::build_lab(Topology::three_nodes_five_pods().with_vxlan());
     delete_tunnel(&lab);
-    let scene = Scene::start(
+    let scene = Scene::start_agent(
         lab,
         manifests,
         &["--interface", UPLINK, "--interface", TUNNEL],
     );
     let waiting = "interface flannel.1 does not exist; waiting for it";
-    assert_says(&scene.says("status"), &[waiting, "has no route there"]);
+    assert_contains_all(&scene.cli_text("status"), &[waiting, "has no route there"]);
     scene.wait_announced_on(&[UPLINK]);
-    assert_everyone(scene.answers(10).keys(), &scene.by(true));
+    assert_same_pods(
+        scene.count_responses(10).keys(),
+        &scene.pods_by_locality(true),
+    );
 
     create_tunnel(&scene.lab, None);
     scene.assert_all_pods_serve();
     assert_eq!(scene.status()["missing_interfaces"], json!([]));
-    assert_eq!(scene.interfaces_in("announced"), [UPLINK]);
+    assert_eq!(scene.interfaces_in_status_list("announced"), [UPLINK]);
 }
 
 #[test]
-fn a_node_without_a_default_route_waits_and_then_finds_a_second_card_but_no_pod_bridge() {
-    let lab = Lab::build(scene::class_room(2)).unwrap();
-    let (here, there) = (&lab.topology().pods[0], &lab.topology().pods[1]);
-    let (here, there) = (here.clone(), there.clone());
-    add_second_card(&lab, &there.node);
+fn discovery_waits_for_a_default_route_then_attaches_both_nics_but_not_the_pod_bridge() {
+    let lab = Lab::build(scene::topology_with_pods(2)).unwrap();
+    let (local_pod, remote_pod) = (&lab.topology().pods[0], &lab.topology().pods[1]);
+    let (local_pod, remote_pod) = (local_pod.clone(), remote_pod.clone());
+    add_second_nic(&lab, &remote_pod.node);
     let route = "route replace 10.244.2.0/24 via 172.16.0.2";
-    lab.node(NODE).ip(route).unwrap();
-    // The address is in no subnet of the node, and the source does not say where the backends are.
+    lab.netns(NODE).run_ip_batch(route).unwrap();
+    // The VIP is in none of the node's subnets, and the endpoints have no `nodeName`.
     let service = ServiceSpec::new("nest-server", Ipv4Addr::new(172, 30, 0, 1), 80, 3000);
     let manifests = Manifests::create(lab.dir().join("manifests")).unwrap();
-    let endpoints = service.endpoints_yaml(&[(&here).into(), (&there).into()]);
+    let endpoints = service.endpoints_yaml(&[(&local_pod).into(), (&remote_pod).into()]);
     let endpoints = endpoints.lines().filter(|line| !line.contains("nodeName"));
     let endpoints: Vec<&str> = endpoints.collect();
-    manifests.write("pods.yaml", &endpoints.join("\n")).unwrap();
-    manifests.service(&service).unwrap();
+    manifests
+        .write_file("pods.yaml", &endpoints.join("\n"))
+        .unwrap();
+    manifests.write_service(&service).unwrap();
     let route = format!("route add {} dev {UPLINK}", service.address);
-    lab.node("client").ip(&route).unwrap();
+    lab.netns("client").run_ip_batch(&route).unwrap();
 
-    let scene = Scene::discovering(lab, manifests, &[]);
-    assert_says(&scene.says("status"), &["waiting", "no default route"]);
-    assert!(scene.announced().is_empty());
+    let scene = Scene::start_with_discovery(lab, manifests, &[]);
+    assert_contains_all(&scene.cli_text("status"), &["waiting", "no default route"]);
+    assert!(scene.announced_vips().is_empty());
 
     add_default_route(scene.node());
     scene.wait_announced_on(&[UPLINK]);
-    assert_eq!(scene.attached(), [UPLINK, "eth1"]);
-    let answers = scene::answers(&scene.lab, &service.url("/"), 8);
-    assert_everyone(answers.keys(), scene.pods());
+    assert_eq!(scene.attached_interfaces(), [UPLINK, "eth1"]);
+    let answers = scene::count_responses(&scene.lab, &service.url("/"), 8);
+    assert_same_pods(answers.keys(), scene.pods());
     assert_eq!(scene.status()["warnings"], json!([]));
 
-    // The card of the backends is no substitute for the card of the clients.
-    scene.lab.cut(NODE).unwrap();
-    wait("the node gives up the address", || {
-        scene.announced().is_empty()
+    // The NIC towards the backends cannot stand in for the NIC towards the clients.
+    scene.lab.unplug_cable(NODE).unwrap();
+    wait_until("the node releases the VIP", || {
+        scene.announced_vips().is_empty()
     });
 }
 
 #[test]
-fn the_card_in_the_subnet_of_a_virtual_ip_is_used_beside_that_of_the_default_route() {
-    // As under Vagrant: the default route leads to a NAT, and the clients are on another card.
-    let (lab, manifests) = scene::set_up(Topology::nuc().with_vxlan());
-    add_second_card(&lab, "nuc02");
-    lab.node(NODE)
-        .ip("route add default via 172.16.0.2")
+fn discovery_uses_both_the_nic_in_the_vips_subnet_and_the_nic_of_the_default_route() {
+    // As under Vagrant: the default route leads to a NAT, and the clients are on another NIC.
+    let (lab, manifests) = scene::build_lab(Topology::three_nodes_five_pods().with_vxlan());
+    add_second_nic(&lab, "nuc02");
+    lab.netns(NODE)
+        .run_ip_batch("route add default via 172.16.0.2")
         .unwrap();
-    let scene = Scene::discovering(lab, manifests, &[]);
-    assert_eq!(scene.attached(), [UPLINK, "eth1", TUNNEL]);
+    let scene = Scene::start_with_discovery(lab, manifests, &[]);
+    assert_eq!(scene.attached_interfaces(), [UPLINK, "eth1", TUNNEL]);
     scene.wait_announced_on(&[UPLINK, "eth1"]);
     scene.assert_all_pods_serve();
 }
 
 #[test]
-fn a_named_vxlan_interface_with_clients_is_announced_on() {
-    let (lab, manifests) = scene::set_up(scene::class_room(1));
+fn the_vip_is_announced_on_an_explicitly_configured_vxlan_interface() {
+    let (lab, manifests) = scene::build_lab(scene::topology_with_pods(1));
     let ends = [(NODE, CLIENT_ADDRESS, 1), ("client", NODE_ADDRESS, 2)];
-    for (machine, remote, last) in ends {
+    for (machine, remote, last_octet) in ends {
         let lines = format!(
             "link add clients up type vxlan id 7 remote {remote} dstport 4789\n\
-             address add 172.17.0.{last}/24 dev clients"
+             address add 172.17.0.{last_octet}/24 dev clients"
         );
-        lab.node(machine).ip(&lines).unwrap();
+        lab.netns(machine).run_ip_batch(&lines).unwrap();
     }
     let route = format!("route add {VIP} dev clients");
-    lab.node("client").ip(&route).unwrap();
+    lab.netns("client").run_ip_batch(&route).unwrap();
     let args = [
         "--interface",
         UPLINK,
@@ -274,38 +297,44 @@ fn a_named_vxlan_interface_with_clients_is_announced_on() {
         "--attach",
         "native",
     ];
-    let scene = Scene::start(lab, manifests, &args);
+    let scene = Scene::start_agent(lab, manifests, &args);
     scene.wait_announced_on(&[UPLINK, "clients"]);
-    let (_, seen) = probe::seen_as(&mut scene.connect());
-    assert_eq!(seen.ip(), Ipv4Addr::new(172, 17, 0, 2));
+    let (_, source) = probe::query_pod_and_source(&mut scene.connect());
+    assert_eq!(source.ip(), Ipv4Addr::new(172, 17, 0, 2));
 }
 
 #[test]
-fn addresses_on_kube_ipvs0_are_announced_and_are_not_the_node_s_own() {
-    let (lab, manifests) = scene::set_up(Topology::nuc());
+fn a_vip_bound_to_kube_ipvs0_is_announced_and_not_treated_as_a_node_address() {
+    let (lab, manifests) = scene::build_lab(Topology::three_nodes_five_pods());
     for service in scene::services() {
-        manifests.service(&service.on_node(30_080)).unwrap();
+        manifests
+            .write_service(&service.with_node_port(30_080))
+            .unwrap();
     }
-    let node = lab.node(NODE);
-    // kube-proxy's strictARP. A bridge stands in for its dummy interface, which not every kernel has.
+    let node = lab.netns(NODE);
+    // Apply kube-proxy's strictARP settings. A bridge stands in for its dummy interface, because
+    // not every kernel has the dummy driver.
     let strict = [
         ("ipv4/conf/all/arp_ignore", "1"),
         ("ipv4/conf/all/arp_announce", "2"),
     ];
-    node.sysctl(&strict).unwrap();
+    node.set_sysctls(&strict).unwrap();
     let lines = format!(
         "link add kube-ipvs0 type bridge\n\
          address add 10.96.0.1/32 dev kube-ipvs0\n\
          address add {VIP}/32 dev kube-ipvs0"
     );
-    node.ip(&lines).unwrap();
-    let scene = Scene::discovering(lab, manifests, &[]);
+    node.run_ip_batch(&lines).unwrap();
+    let scene = Scene::start_with_discovery(lab, manifests, &[]);
 
     scene.wait_announced_on(&[UPLINK]);
-    assert_eq!(scene.attached(), [UPLINK]);
-    assert_everyone(scene::answers(&scene.lab, URL, 20).keys(), scene.pods());
+    assert_eq!(scene.attached_interfaces(), [UPLINK]);
+    assert_same_pods(
+        scene::count_responses(&scene.lab, URL, 20).keys(),
+        scene.pods(),
+    );
     assert_eq!(scene.source_at_remote_pod(), NODE_ADDRESS);
-    let frontends = scene.json("services").to_string();
+    let frontends = scene.cli_json("services").to_string();
     assert!(
         frontends.contains(&format!("{NODE_ADDRESS}:30080")),
         "{frontends}"
@@ -319,8 +348,8 @@ fn addresses_on_kube_ipvs0_are_announced_and_are_not_the_node_s_own() {
     assert_eq!(scene.status()["warnings"], json!([]));
 
     let lax = [("ipv4/conf/all/arp_ignore", "0")];
-    scene.node().sysctl(&lax).unwrap();
-    wait("the status asks for strictARP", || {
-        scene.says("status").contains("strictARP")
+    scene.node().set_sysctls(&lax).unwrap();
+    wait_until("the status asks for strictARP", || {
+        scene.cli_text("status").contains("strictARP")
     });
 }

@@ -1,101 +1,105 @@
-//! Backends that an operator takes out by hand.
+//! Backends that an operator takes out of service with `naru drain`.
 
 use serde_json::json;
 
 use crate::scene::{
-    self, Scene, assert_alive, assert_everyone, assert_says, rows, services, text, wait,
+    self, Scene, assert_connections_alive, assert_contains_all, assert_same_pods, json_rows,
+    services, string_field, wait_until,
 };
 
 #[test]
-fn a_drained_backend_gets_nothing_new_also_from_the_next_agent_until_it_is_put_back() {
+fn a_drained_backend_gets_no_new_connections_across_agent_restarts_until_undrained() {
     let scene = Scene::new();
-    let open = scene.open(scene.pods().len());
-    let victims = [true, false].map(|local| scene.first(local));
+    let open = scene.hold_connections(scene.pods().len());
+    let victims = [true, false].map(|local| scene.first_pod(local));
     let [address, name] = [victims[0].address.to_string(), victims[1].name.clone()];
-    let reply = scene.json(&format!("drain {address}"));
+    let reply = scene.cli_json(&format!("drain {address}"));
     assert_eq!(reply["backends"], json!([format!("{address}:3000")]));
-    let said = scene.says(&format!("drain {name}"));
-    assert_says(&said, &[&format!("default/{name} is drained")]);
+    let output = scene.cli_text(&format!("drain {name}"));
+    assert_contains_all(&output, &[&format!("default/{name} is drained")]);
 
     let drained = || {
-        let backends = scene.json("backends");
-        let drained = rows(&backends).iter();
+        let backends = scene.cli_json("backends");
+        let drained = json_rows(&backends).iter();
         let drained = drained.filter(|row| row["condition"] == "drained");
         let names = drained.map(|row| {
             assert_eq!(row["weight"], 0);
-            text(row, "name").to_owned()
+            string_field(row, "name").to_owned()
         });
         names.collect::<Vec<_>>()
     };
     let (pods, mut others) = (scene.pods(), scene.pods().to_vec());
-    others.retain(|it| !victims.contains(it));
-    for how in ["as asked", "after a restart", "after a kill"] {
-        if how == "after a kill" {
+    others.retain(|pod| !victims.contains(pod));
+    for phase in ["as asked", "after a restart", "after a kill"] {
+        if phase == "after a kill" {
             scene.agent.kill().unwrap();
         }
-        if how != "as asked" {
+        if phase != "as asked" {
             scene.agent.restart().unwrap();
         }
-        assert_everyone(&drained(), &victims);
-        assert_everyone(scene.answers(40).keys(), &others);
-        assert_alive(&open, &[]);
+        assert_same_pods(&drained(), &victims);
+        assert_same_pods(scene.count_responses(40).keys(), &others);
+        assert_connections_alive(&open, &[]);
     }
 
-    // Out of the manifests and back: it is still drained, and meanwhile that is told.
+    // The drain persists while the backend is absent from the manifests, and the status reports it
+    // meanwhile.
     scene.set_endpoints(&others);
-    assert_says(&scene.says("status"), &["there is no such backend now"]);
+    assert_contains_all(&scene.cli_text("status"), &["there is no such backend now"]);
     for service in services() {
-        scene.manifests.endpoints(&service, pods).unwrap();
+        scene.manifests.write_endpoints(&service, pods).unwrap();
     }
-    wait("they are back, and drained", || drained().len() == 4);
-    assert_everyone(&drained(), &victims);
-    assert_everyone(scene.answers(40).keys(), &others);
+    wait_until("the backends are back and still drained", || {
+        drained().len() == 4
+    });
+    assert_same_pods(&drained(), &victims);
+    assert_same_pods(scene.count_responses(40).keys(), &others);
 
-    scene.says(&format!("drain {address} --undo"));
-    scene.says(&format!("drain {name} --undo"));
+    scene.cli_text(&format!("drain {address} --undo"));
+    scene.cli_text(&format!("drain {name} --undo"));
     assert!(drained().is_empty());
-    assert_everyone(scene.answers(40).keys(), pods);
+    assert_same_pods(scene.count_responses(40).keys(), pods);
     assert_eq!(scene.status()["drained"], json!([]));
 }
 
 #[test]
-fn whom_nobody_knows_cannot_be_drained_and_who_is_the_last_is_told() {
-    let scene = Scene::with(scene::class_room(1), &[]);
+fn drain_rejects_unknown_backends_and_warns_when_the_last_backend_is_drained() {
+    let scene = Scene::with_topology(scene::topology_with_pods(1), &[]);
     for (args, reason) in [
         (&["drain", "10.9.9.9"][..], "no backend 10.9.9.9"),
         (&["drain", "10.244.1.2:81"], "no backend 10.244.1.2:81"),
         (&["drain", "nobody"], "no backend nobody"),
         (&["drain", "10.244.1.2", "--undo"], "is not drained"),
     ] {
-        let output = scene.agent.command(args).output().unwrap();
+        let output = scene.agent.cli_command(args).output().unwrap();
         assert_eq!(output.status.code(), Some(1), "{args:?}: {output:?}");
-        assert_says(&String::from_utf8_lossy(&output.stderr), &[reason]);
+        assert_contains_all(&String::from_utf8_lossy(&output.stderr), &[reason]);
     }
-    let said = scene.says("drain 10.244.1.2:3000");
-    assert_says(&said, &["default/nest-server:80 has no backend left"]);
+    let output = scene.cli_text("drain 10.244.1.2:3000");
+    assert_contains_all(&output, &["default/nest-server:80 has no backend left"]);
     let remedy = "10.244.1.2:3000 is drained (`naru drain 10.244.1.2:3000 --undo`)";
-    assert_says(&scene.says("status"), &[remedy]);
+    assert_contains_all(&scene.cli_text("status"), &[remedy]);
 }
 
 #[test]
-fn the_shell_completes_backends_and_tells_how_many_connections_each_has() {
-    let scene = Scene::with(scene::class_room(2), &[]);
-    let open = scene.open(4);
-    let pod = scene.first(true);
+fn shell_completion_for_drain_lists_backends_with_their_connection_counts() {
+    let scene = Scene::with_topology(scene::topology_with_pods(2), &[]);
+    let open = scene.hold_connections(4);
+    let pod = scene.first_pod(true);
     let address = format!("{}:3000", pod.address);
-    let program = scene::naru();
+    let program = scene::naru_binary();
     let dir = program.parent().unwrap().display();
     let state = scene.agent.state_dir().display();
-    // Bash shows a list where the second Tab is pressed.
-    let complete = |begun: &str, kind: u8| {
+    // `COMP_TYPE` is 9 for the first Tab, and 63 for the second Tab, which lists the candidates.
+    let complete = |prefix: &str, comp_type: u8| {
         let script = format!(
             "export PATH={dir}:$PATH NARU_STATE_DIR={state}; \
-             source <(naru completions bash); COMP_WORDS=(naru drain '{begun}'); COMP_CWORD=2; \
-             COMP_TYPE={kind}; _clap_complete_naru naru '{begun}' drain; printf '%s\\n' \
+             source <(naru completions bash); COMP_WORDS=(naru drain '{prefix}'); COMP_CWORD=2; \
+             COMP_TYPE={comp_type}; _clap_complete_naru naru '{prefix}' drain; printf '%s\\n' \
              \"${{COMPREPLY[@]}}\""
         );
-        let said = scene.node().run("bash", &["-c", &script]).unwrap();
-        said.lines().map(str::to_owned).collect::<Vec<_>>()
+        let output = scene.node().run("bash", &["-c", &script]).unwrap();
+        output.lines().map(str::to_owned).collect::<Vec<_>>()
     };
     let name = format!("default/{}", pod.name);
     assert_eq!(complete(&name, 9), [name.as_str()]);
@@ -105,11 +109,11 @@ fn the_shell_completes_backends_and_tells_how_many_connections_each_has() {
     let row = format!("{address}  (2 connections, ready)");
     assert!(listed.contains(&row), "{listed:?}");
 
-    let left = |count: u8| {
-        let said = scene.says(&format!("drain {}", pod.name));
-        said.contains(&format!("{address} still has {count} connections"))
+    let has_connections = |count: u8| {
+        let output = scene.cli_text(&format!("drain {}", pod.name));
+        output.contains(&format!("{address} still has {count} connections"))
     };
-    assert!(left(2));
+    assert!(has_connections(2));
     drop(open);
-    wait("they have ended", || left(0));
+    wait_until("the connections have closed", || has_connections(0));
 }

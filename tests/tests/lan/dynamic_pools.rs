@@ -1,4 +1,4 @@
-//! Pools whose addresses a home router decides: by its IPv6 prefix, and by DHCP.
+//! Address pools that follow a home router: its advertised IPv6 prefix, or its DHCP leases.
 
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
@@ -10,25 +10,29 @@ use naru_tests::Dnsmasq;
 
 use crate::{
     probe,
-    scene::{cluster_options, json, wait, wait_for},
+    scene::{cli_json, cluster_options, wait_until, wait_with_timeout},
 };
 
-/// Two nodes, a pool, and a Service `web` of one family.
-fn start(families: IpFamilies, annotation: &str, addresses: &str) -> Cluster {
-    let mut topology = Topology::nuc_of(2).with_ip_families(families);
+/// Starts two nodes with a single-stack Service `web` and a pool that has the annotation
+/// `naru.dev/<annotation>`.
+fn start_cluster(families: IpFamilies, annotation: &str, addresses: &str) -> Cluster {
+    let mut topology = Topology::with_node_count(2).with_ip_families(families);
     let kind = if families == IpFamilies::Ipv6 {
-        PodKind::EchoDual
+        PodKind::EchoDualStack
     } else {
         PodKind::Echo
     };
     topology.add_pods("web", kind, 3000, 2);
-    let options = cluster_options().services([]);
+    let options = cluster_options().with_services([]);
     let cluster = Cluster::start(topology, &options).unwrap();
-    let service = ServiceSpec::new("web", Ipv4Addr::UNSPECIFIED, 80, 3000).from_pool();
+    let service = ServiceSpec::new("web", Ipv4Addr::UNSPECIFIED, 80, 3000).with_pool_address();
     let pods = &cluster.lab().topology().pods;
     let mut slice = service.endpoints_yaml(&pods.iter().map(Into::into).collect::<Vec<_>>());
     for pod in pods.iter().filter(|_| families == IpFamilies::Ipv6) {
-        let (v4, v6) = (pod.address.to_string(), families.primary(pod.address));
+        let (v4, v6) = (
+            pod.address.to_string(),
+            families.primary_address(pod.address),
+        );
         slice = slice.replace("IPv4", "IPv6").replace(&v4, &v6.to_string());
     }
     let objects = format!(
@@ -42,113 +46,124 @@ apiVersion: metallb.io/v1beta1
 kind: L2Advertisement
 metadata: {{name: home}}
 ",
-        service.yaml()
+        service.to_yaml()
     );
-    cluster.manifests().write("home.yaml", &objects).unwrap();
+    cluster
+        .manifests()
+        .write_file("home.yaml", &objects)
+        .unwrap();
     cluster
 }
 
-fn answers(cluster: &Cluster, ip: IpAddr) -> bool {
-    let (client, to) = (cluster.lab().node("client"), SocketAddr::new(ip, 80));
-    let stream = probe::connect_within(client, 0, to, Duration::from_millis(300));
-    stream.is_ok_and(|mut it| probe::who(&mut it).is_ok())
+fn is_served_at(cluster: &Cluster, ip: IpAddr) -> bool {
+    let (client, to) = (cluster.lab().netns("client"), SocketAddr::new(ip, 80));
+    let stream = probe::connect_with_timeout(client, 0, to, Duration::from_millis(300));
+    stream.is_ok_and(|mut stream| probe::query_pod_name(&mut stream).is_ok())
 }
 
-/// Waits until all running agents name this as the Service's address, and a pod answers there.
-fn has(cluster: &Cluster, ip: IpAddr) {
-    let given = serde_json::json!({ip.to_string(): ["default/web"]});
-    wait_for(Duration::from_secs(30), &format!("web is at {ip}"), || {
-        let mut agents = cluster.agents().filter(|it| it.is_running());
-        agents.all(|it| json(it, "pools")["pools"][0]["given"] == given) && answers(cluster, ip)
+/// Waits until all running agents report `ip` as the Service's address and a pod responds there.
+fn wait_for_service_address(cluster: &Cluster, ip: IpAddr) {
+    let expected = serde_json::json!({ip.to_string(): ["default/web"]});
+    wait_with_timeout(Duration::from_secs(30), &format!("web is at {ip}"), || {
+        let mut agents = cluster.agents().filter(|agent| agent.is_running());
+        agents.all(|agent| cli_json(agent, "pools")["pools"][0]["given"] == expected)
+            && is_served_at(cluster, ip)
     });
 }
 
 #[test]
-fn a_service_follows_the_prefix_and_keeps_the_old_address_for_its_lifetime() {
-    let cluster = start(IpFamilies::Ipv6, "prefix-from", "::100-::1ff");
+fn a_service_follows_a_new_ipv6_prefix_and_keeps_its_old_address_until_that_expires() {
+    let cluster = start_cluster(IpFamilies::Ipv6, "prefix-from", "::100-::1ff");
     let lab = cluster.lab();
     let router = Dnsmasq::start(lab, "192.168.56.50,192.168.56.59");
-    let [old, new] = ["2001:db8:1::100", "2001:db8:2::100"].map(|it| it.parse().unwrap());
-    router.renumber(1);
-    has(&cluster, old);
+    let [old, new] = ["2001:db8:1::100", "2001:db8:2::100"].map(|text| text.parse().unwrap());
+    router.switch_ipv6_prefix(1);
+    wait_for_service_address(&cluster, old);
     let open = |_| {
-        let mut stream = probe::connect(lab.node("client"), 0, SocketAddr::new(old, 80)).unwrap();
-        (probe::who(&mut stream).unwrap(), stream)
+        let mut stream = probe::connect(lab.netns("client"), 0, SocketAddr::new(old, 80)).unwrap();
+        (probe::query_pod_name(&mut stream).unwrap(), stream)
     };
     let open: Vec<_> = (0..10).map(open).collect();
 
-    router.renumber(2);
-    has(&cluster, new);
+    router.switch_ipv6_prefix(2);
+    wait_for_service_address(&cluster, new);
     for (pod, mut stream) in open {
-        assert_eq!(probe::who(&mut stream).unwrap(), pod);
+        assert_eq!(probe::query_pod_name(&mut stream).unwrap(), pod);
     }
     drop(router);
-    // A host lets no router end a lifetime in less than two hours (RFC 4862).
-    let end = |node| {
-        lab.node(node)
-            .ip("address flush dev eth0 to 2001:db8:1::/64")
+    // A router cannot shorten an address's lifetime to less than two hours (RFC 4862), so simulate
+    // the expiry.
+    let expire_old_prefix = |node| {
+        lab.netns(node)
+            .run_ip_batch("address flush dev eth0 to 2001:db8:1::/64")
             .unwrap();
     };
-    end("nuc01");
-    wait("one node's knowledge is enough", || answers(&cluster, old));
-    end("nuc02");
-    wait("the old address is over", || {
-        let mut services = cluster.agents().map(|it| json(it, "services").to_string());
-        services.all(|it| !it.contains("2001:db8:1:"))
+    expire_old_prefix("nuc01");
+    wait_until(
+        "the old address is served while one node has its prefix",
+        || is_served_at(&cluster, old),
+    );
+    expire_old_prefix("nuc02");
+    wait_until("the old address is removed", || {
+        let mut services = cluster
+            .agents()
+            .map(|agent| cli_json(agent, "services").to_string());
+        services.all(|listing| !listing.contains("2001:db8:1:"))
     });
-    assert!(!answers(&cluster, old));
-    has(&cluster, new);
+    assert!(!is_served_at(&cluster, old));
+    wait_for_service_address(&cluster, new);
 }
 
 #[test]
-fn a_lease_outlives_its_node_follows_the_server_and_ends_with_the_service() {
-    let cluster = start(IpFamilies::Ipv4, "dhcp", "192.168.56.0/24");
+fn a_dhcp_lease_survives_node_failure_follows_the_server_and_is_released_with_the_service() {
+    let cluster = start_cluster(IpFamilies::Ipv4, "dhcp", "192.168.56.0/24");
     let lab = cluster.lab();
-    let [first, taken, second] = [50, 60, 70].map(|it| Ipv4Addr::new(192, 168, 56, it));
-    let only = |ip| Dnsmasq::start(lab, &format!("{ip},{ip}"));
-    let server = only(first);
-    has(&cluster, first.into());
-    assert_eq!(server.lease("home-default-web"), Some(first));
+    let [first, taken, second] =
+        [50, 60, 70].map(|last_octet| Ipv4Addr::new(192, 168, 56, last_octet));
+    let server_offering = |ip| Dnsmasq::start(lab, &format!("{ip},{ip}"));
+    let server = server_offering(first);
+    wait_for_service_address(&cluster, first.into());
+    assert_eq!(server.leased_address("home-default-web"), Some(first));
 
-    let owner = cluster.owners(first).unwrap().remove(0);
+    let owner = cluster.probe_arp_responders(first).unwrap().remove(0);
     let grants = |node: &str| {
         cluster
             .agent(node)
             .unwrap()
-            .log()
+            .read_log()
             .matches("has 192.168.56.50 from")
             .count()
     };
     let before = grants(&owner);
-    wait("the owner extends it", || grants(&owner) > before);
+    wait_until("the owner renews the lease", || grants(&owner) > before);
     cluster.agent(&owner).unwrap().kill().unwrap();
-    let before = server.count("DHCPACK", first);
-    wait("the other node does", || {
-        server.count("DHCPACK", first) > before + 1
+    let before = server.count_logged_messages("DHCPACK", first);
+    wait_until("the other node renews the lease", || {
+        server.count_logged_messages("DHCPACK", first) > before + 1
     });
-    has(&cluster, first.into());
+    wait_for_service_address(&cluster, first.into());
     cluster.agent(&owner).unwrap().restart().unwrap();
 
     drop(server);
-    lab.node("lan")
-        .ip(&format!("address add {taken}/24 dev br0"))
+    lab.netns("lan")
+        .run_ip_batch(&format!("address add {taken}/24 dev br0"))
         .unwrap();
-    let server = only(taken);
-    wait_for(
+    let server = server_offering(taken);
+    wait_with_timeout(
         Duration::from_secs(30),
-        "a host's address is declined",
-        || server.count("DHCPDECLINE", taken) > 0,
+        "an address that another host uses is declined",
+        || server.count_logged_messages("DHCPDECLINE", taken) > 0,
     );
-    assert!(!answers(&cluster, first.into()));
+    assert!(!is_served_at(&cluster, first.into()));
     drop(server);
-    let server = only(second);
-    has(&cluster, second.into());
+    let server = server_offering(second);
+    wait_for_service_address(&cluster, second.into());
 
     cluster
         .manifests()
-        .write("home.yaml", "# nothing\n")
+        .write_file("home.yaml", "# nothing\n")
         .unwrap();
-    wait("it is released", || {
-        server.lease("home-default-web").is_none()
+    wait_until("the lease is released", || {
+        server.leased_address("home-default-web").is_none()
     });
 }

@@ -1,22 +1,22 @@
-//! Nodes in networks of their own, and a router that spreads connections over them by their ports.
+//! Nodes in separate subnets behind a router that spreads connections over them by ECMP.
 
 use std::{
     net::{SocketAddr, TcpStream},
     time::Duration,
 };
 
-use naru_lab::{Cluster, IpFamilies, PodKind, Protocol, Router, ServiceSpec, Topology};
+use naru_lab::{BirdRouter, Cluster, IpFamilies, PodKind, Protocol, ServiceSpec, Topology};
 
 use crate::{
     probe,
-    scene::{cluster_options, wait},
+    scene::{cluster_options, wait_until},
 };
 
-/// Connections that stay open.
+/// The number of long-lived connections that the test keeps open.
 const CONNECTIONS: usize = 1_000;
 
-/// The same pods over IPv6.
-const SIX: &str = "\
+/// The manifest of an IPv6 Service for the same pods. The test appends the endpoints.
+const IPV6_SERVICE: &str = "\
 apiVersion: v1
 kind: Service
 metadata: {name: six}
@@ -33,111 +33,120 @@ ports: [{name: t, port: 3000}, {name: u, port: 3000, protocol: UDP}]
 endpoints:
 ";
 
-/// Where clients find the pods, in each family.
+/// Returns the IPv4 and the IPv6 frontend of the pods.
 fn frontends() -> [SocketAddr; 2] {
-    ["10.99.7.0:80", "[fd00:99::]:80"].map(|it| it.parse().unwrap())
+    ["10.99.7.0:80", "[fd00:99::]:80"].map(|text| text.parse().unwrap())
 }
 
-struct Site {
+struct RoutedSite {
     cluster: Cluster,
-    router: Router,
+    router: BirdRouter,
 }
 
-impl Site {
-    /// An agent on every node but the last, which is to join.
+impl RoutedSite {
+    /// Starts the router, and an agent on every node but the last, which joins later.
     fn start(nodes: u8) -> Self {
         let mut topology = Topology::routed(nodes).with_ip_families(IpFamilies::DualStack);
-        topology.add_pods("nest-server", PodKind::EchoDual, 3000, 6);
+        topology.add_pods("nest-server", PodKind::EchoDualStack, 3000, 6);
         let last = topology.nodes.last().unwrap().name.clone();
         let service = ServiceSpec::new("web", [10, 99, 7, 0].into(), 80, 3000);
-        let service = service.annotated("metallb.io/allow-shared-ip", "web");
+        let service = service.with_annotation("metallb.io/allow-shared-ip", "web");
         let datagrams = ServiceSpec {
             name: "datagrams".to_owned(),
-            ..service.clone().over(Protocol::Udp)
+            ..service.clone().with_protocol(Protocol::Udp)
         };
-        let options = cluster_options().services([service, datagrams]);
-        let options = options.without(&last);
-        let mut six = SIX.to_owned();
-        for pod in topology.pods.iter().filter(|it| it.node != last) {
-            let (ip, node) = (IpFamilies::Ipv6.primary(pod.address), &pod.node);
-            six += &format!("- {{addresses: ['{ip}'], nodeName: {node}}}\n");
+        let options = cluster_options().with_services([service, datagrams]);
+        let options = options.without_node(&last);
+        let mut ipv6_manifest = IPV6_SERVICE.to_owned();
+        for pod in topology.pods.iter().filter(|pod| pod.node != last) {
+            let (ip, node) = (IpFamilies::Ipv6.primary_address(pod.address), &pod.node);
+            ipv6_manifest += &format!("- {{addresses: ['{ip}'], nodeName: {node}}}\n");
         }
         let cluster = Cluster::start(topology, &options).unwrap();
-        cluster.manifests().write("six.yaml", &six).unwrap();
-        let router = Router::start(&cluster).unwrap();
+        cluster
+            .manifests()
+            .write_file("six.yaml", &ipv6_manifest)
+            .unwrap();
+        let router = BirdRouter::start(&cluster).unwrap();
         Self { cluster, router }
     }
 
-    /// Waits until the router leads to the addresses by so many nodes.
-    fn has_ways(&self, count: usize) {
-        wait(&format!("the router knows {count} ways"), || {
-            let ways = |to: SocketAddr| self.router.ways(&self.cluster, to.ip()).unwrap();
-            frontends().map(ways) == [count; 2]
+    /// Waits until the router has `count` ECMP next hops for both VIPs.
+    fn wait_for_next_hops(&self, count: usize) {
+        wait_until(&format!("the router has {count} next hops"), || {
+            let next_hops =
+                |to: SocketAddr| self.router.count_next_hops(&self.cluster, to.ip()).unwrap();
+            frontends().map(next_hops) == [count; 2]
         });
     }
 
-    /// Sends more than fits into a packet, on the way to another node even less does. The second time the
-    /// client hears nothing of that by ICMP, as behind many a firewall.
-    fn takes_large_requests(&self) {
-        let client = self.cluster.lab().node("client");
-        let [four, six] = frontends();
-        // No router cuts packets of IPv6: the client does, once it has heard of the MTU.
+    /// Asserts that requests larger than the MTU arrive, although encapsulation between nodes
+    /// lowers the MTU further. TCP is tested a second time with ICMP errors blocked at the client,
+    /// as behind many firewalls.
+    fn assert_large_requests_work(&self) {
+        let client = self.cluster.lab().netns("client");
+        let [ipv4, ipv6] = frontends();
+        // Routers do not fragment IPv6, so the first datagram is lost. The client then learns the
+        // path MTU and fragments by itself.
         let echo = |port, to| probe::echo_datagram(client, port, to, 4_000, Duration::from_secs(2));
-        let lost = (20_000..20_020).filter(|port| echo(*port, six).is_err());
+        let lost = (20_000..20_020).filter(|port| echo(*port, ipv6).is_err());
         assert_eq!(lost.count(), 1);
-        client.sh("ip -6 route flush cache").unwrap();
-        let deaf = "icmp type destination-unreachable drop; icmpv6 type packet-too-big drop";
-        for rule in ["continue", deaf] {
+        client.run_shell("ip -6 route flush cache").unwrap();
+        let drop_icmp_errors =
+            "icmp type destination-unreachable drop; icmpv6 type packet-too-big drop";
+        for rule in ["continue", drop_icmp_errors] {
             let table = format!(
                 "table inet deaf {{ chain in {{ type filter hook input priority 0; {rule}; }}; }}"
             );
-            client.feed("nft", &["-f", "-"], &table).unwrap();
+            client.run_with_stdin("nft", &["-f", "-"], &table).unwrap();
             let connect = |n: usize| probe::connect(client, 0, frontends()[n % 2]).unwrap();
             probe::assert_echoes((0..40).map(connect), 50_000);
         }
-        // Nobody else tells senders who leave it to routers to cut their packets.
-        let pods: Vec<_> = (20_000..20_020).map(|port| echo(port, four)).collect();
+        // IPv4 senders that do not set DF get no ICMP error, so the node has to fragment their
+        // packets.
+        let pods: Vec<_> = (20_000..20_020).map(|port| echo(port, ipv4)).collect();
         assert!(pods.iter().all(Result::is_ok), "{pods:?}");
     }
 
-    /// A node that was alone listens when it meets the others again. Its routes stay meanwhile.
-    fn keeps_routes_without_gossip(&self) {
+    /// Asserts that a node sends no BGP update while it is cut off from gossip, nor during its
+    /// listening period after it rejoins.
+    fn assert_routes_survive_gossip_outage(&self) {
         let agent = self.cluster.agent("nuc01").unwrap();
-        let status = || agent.json(&["status"]).unwrap();
+        let status = || agent.run_cli_json(&["status"]).unwrap();
         let updates = || status()["routers"][0]["messages"]["sent"]["updates"].as_u64();
-        let are_ready = |count: usize| {
-            wait(&format!("it knows {count} ready nodes"), || {
+        let wait_for_ready_members = |count: usize| {
+            wait_until(&format!("nuc01 sees {count} ready nodes"), || {
                 let status = status();
                 let members = status["gossip"]["members"].as_object().unwrap().values();
-                members.filter(|it| it["state"] == "ready").count() == count
+                members.filter(|member| member["state"] == "ready").count() == count
             });
         };
-        let (before, node) = (updates().unwrap(), self.cluster.lab().node("nuc01"));
+        let (before, node) = (updates().unwrap(), self.cluster.lab().netns("nuc01"));
         let table = "table ip deaf { chain in { type filter hook input priority 0; \
                      udp dport 7947 drop; }; }";
-        node.feed("nft", &["-f", "-"], table).unwrap();
-        are_ready(1);
-        node.sh("nft delete table ip deaf").unwrap();
-        are_ready(3);
+        node.run_with_stdin("nft", &["-f", "-"], table).unwrap();
+        wait_for_ready_members(1);
+        node.run_shell("nft delete table ip deaf").unwrap();
+        wait_for_ready_members(3);
         assert_eq!(updates(), Some(before));
     }
 
-    fn connect(&self) -> Vec<(String, TcpStream)> {
-        let client = self.cluster.lab().node("client");
-        let one = |n: usize| {
+    fn open_connections(&self) -> Vec<(String, TcpStream)> {
+        let client = self.cluster.lab().netns("client");
+        let connect = |n: usize| {
             let mut stream = probe::connect(client, 0, frontends()[n % 2]).unwrap();
-            (probe::who(&mut stream).unwrap(), stream)
+            (probe::query_pod_name(&mut stream).unwrap(), stream)
         };
-        (0..CONNECTIONS).map(one).collect()
+        (0..CONNECTIONS).map(connect).collect()
     }
 }
 
-/// Each connection's pod still answers on it.
+/// Asserts that every connection is still served by its original pod.
 #[track_caller]
 fn assert_open(connections: &mut [(String, TcpStream)], when: &str) {
     let broken = connections.iter_mut().filter_map(|(pod, stream)| {
-        let answer = probe::who(stream);
-        let is_open = answer.as_ref().is_ok_and(|it| it == pod);
+        let answer = probe::query_pod_name(stream);
+        let is_open = answer.as_ref().is_ok_and(|name| name == pod);
         (!is_open).then(|| format!("{stream:?} to {pod}: {answer:?}"))
     });
     let broken: Vec<_> = broken.take(5).collect();
@@ -145,40 +154,50 @@ fn assert_open(connections: &mut [(String, TcpStream)], when: &str) {
 }
 
 #[test]
-fn connections_outlive_every_change_of_the_routers_mind() {
-    let site = Site::start(4);
-    site.has_ways(3);
-    let mut connections = site.connect();
-    assert_open(&mut connections, "at rest");
-    site.takes_large_requests();
+fn connections_survive_changes_of_the_routers_ecmp_next_hops() {
+    let site = RoutedSite::start(4);
+    site.wait_for_next_hops(3);
+    let mut connections = site.open_connections();
+    assert_open(&mut connections, "before any change");
+    site.assert_large_requests_work();
     let agent = site.cluster.agent("nuc01").unwrap();
     let explained = (20_000..20_030).map(|port| {
         let client = format!("192.168.1.2:{port}");
-        agent.json(&["explain", &client, "10.99.7.0:80"]).unwrap()
+        agent
+            .run_cli_json(&["explain", &client, "10.99.7.0:80"])
+            .unwrap()
     });
-    let mut inside = explained.filter_map(|it| Some(it["inside"][1].as_str()?.to_owned()));
-    assert!(inside.any(|it| it == "192.168.102.2:6080"), "to nuc02");
-    site.cluster.join("nuc04").unwrap();
-    site.has_ways(4);
-    assert_open(&mut connections, "after a node has come");
-    let logged = agent.log().len();
-    // Its pods go on.
+    let mut tunnel_endpoints =
+        explained.filter_map(|explanation| Some(explanation["inside"][1].as_str()?.to_owned()));
+    assert!(
+        tunnel_endpoints.any(|endpoint| endpoint == "192.168.102.2:6080"),
+        "to nuc02"
+    );
+    site.cluster.add_node("nuc04").unwrap();
+    site.wait_for_next_hops(4);
+    assert_open(&mut connections, "after a node has joined");
+    let logged = agent.read_log().len();
+    // Stopping the agent withdraws the node's routes, but its pods keep running.
     site.cluster.agent("nuc02").unwrap().stop().unwrap();
-    site.has_ways(3);
-    assert_open(&mut connections, "after one is not used any more");
+    site.wait_for_next_hops(3);
+    assert_open(&mut connections, "after a node has withdrawn its routes");
     site.cluster.agent("nuc02").unwrap().restart().unwrap();
-    site.has_ways(4);
-    assert_open(&mut connections, "after that is used again");
-    let by_nat = "node nuc02 has no address that packets can be handed over to";
-    assert!(!agent.log()[logged..].contains(by_nat), "while it started");
-    let is_there = |(pod, _): &(String, TcpStream)| {
+    site.wait_for_next_hops(4);
+    assert_open(&mut connections, "after the node has advertised them again");
+    let nat_fallback_warning = "node nuc02 has no address that packets can be handed over to";
+    assert!(
+        !agent.read_log()[logged..].contains(nat_fallback_warning),
+        "no NAT fallback while nuc02 restarts"
+    );
+    let is_on_live_node = |(pod, _): &(String, TcpStream)| {
         let pod = site.cluster.lab().pod(pod).spec();
         pod.node != "nuc03"
     };
-    let (mut there, gone): (Vec<_>, Vec<_>) = connections.into_iter().partition(is_there);
+    let (mut surviving, gone): (Vec<_>, Vec<_>) =
+        connections.into_iter().partition(is_on_live_node);
     assert!(!gone.is_empty());
-    site.cluster.freeze("nuc03").unwrap();
-    site.has_ways(3);
-    assert_open(&mut there, "after one has died");
-    site.keeps_routes_without_gossip();
+    site.cluster.freeze_node("nuc03").unwrap();
+    site.wait_for_next_hops(3);
+    assert_open(&mut surviving, "after a node has failed");
+    site.assert_routes_survive_gossip_outage();
 }

@@ -1,4 +1,4 @@
-//! Endpoints that die, drain, or are all gone.
+//! Endpoints that die, terminate gracefully or are all removed.
 
 use std::{
     io::{ErrorKind, Write},
@@ -12,83 +12,88 @@ use naru_lab::Endpoint;
 use crate::{
     capture::Capture,
     probe,
-    scene::{self, CLIENT_ADDRESS, SERVICE, Scene, VIP, assert_alive, row, rows, text, wait},
+    scene::{
+        self, CLIENT_ADDRESS, Scene, TCP_SERVICE, VIP, assert_connections_alive, find_row,
+        json_rows, string_field, wait_until,
+    },
 };
 
-/// A connection that this pod serves.
-fn connected_to(scene: &Scene, pod: &str) -> TcpStream {
+/// Opens connections to the VIP until one reaches `pod`, and returns that connection.
+fn connect_to_pod(scene: &Scene, pod: &str) -> TcpStream {
     let connect = |_| {
         let mut stream = scene.connect();
-        (probe::who(&mut stream).unwrap() == pod).then_some(stream)
+        (probe::query_pod_name(&mut stream).unwrap() == pod).then_some(stream)
     };
     let found = (0..100).find_map(connect);
-    found.expect("each pod has its turn")
+    found.expect("round robin reaches every pod")
 }
 
-/// That a request on a connection is reset, and soon.
+/// Asserts that a request on the connection is answered by a TCP reset within a second.
 fn assert_reset(stream: &mut TcpStream) {
     let request = b"GET / HTTP/1.1\r\nHost: test\r\n\r\n";
     stream.write_all(request).unwrap();
-    let (kind, took) = probe::failure(|| probe::who(stream));
+    let (kind, took) = probe::expect_failure(|| probe::query_pod_name(stream));
     assert_eq!(kind, ErrorKind::ConnectionReset);
     assert!(took < Duration::from_secs(1), "{took:?}");
 }
 
 #[test]
-fn a_dead_pod_taken_out_gets_no_request_and_all_other_connections_live_on() {
+fn a_removed_dead_pod_gets_no_requests_and_connections_to_other_pods_survive() {
     let scene = Scene::new();
-    let open = scene.open(2 * scene.pods().len());
+    let open = scene.hold_connections(2 * scene.pods().len());
     let mut gone = Vec::new();
     for (local, gateway) in [(true, "10.244.1.1"), (false, "10.244.2.1")] {
-        let victim = scene.first(local).name;
+        let victim = scene.first_pod(local).name;
         let pod = scene.lab.pod(&victim);
         pod.kill().unwrap();
-        wait("the connections of the killed pod end", || {
-            let open = open.so_far();
-            let mut of_victim = open.iter().filter(|it| it.pod == victim);
-            of_victim.all(|it| it.ended.is_some())
+        wait_until("the connections of the killed pod end", || {
+            let open = open.snapshot();
+            let mut victim_connections = open.iter().filter(|connection| connection.pod == victim);
+            victim_connections.all(|connection| connection.close_reason.is_some())
         });
         pod.start().unwrap();
-        // One whose other end goes without a word: its machine is cut off.
-        let mut cut_off = connected_to(&scene, &victim);
-        pod.namespace().ip("link set eth0 down").unwrap();
-        scene.set_endpoints(scene.pods().iter().filter(|it| it.name != victim));
+        // Also test a connection whose pod disappears silently, without sending FIN or RST.
+        let mut cut_off = connect_to_pod(&scene, &victim);
+        pod.namespace().run_ip_batch("link set eth0 down").unwrap();
+        scene.set_endpoints(scene.pods().iter().filter(|pod| pod.name != victim));
 
-        assert!(!scene.answers(100).contains_key(&victim));
-        assert!(!scene.ask_from(20_000..20_100).contains(&victim));
+        assert!(!scene.count_responses(100).contains_key(&victim));
+        assert!(!scene.udp_responders(20_000..20_100).contains(&victim));
         assert_reset(&mut cut_off);
         gone.push(victim);
-        assert_alive(&open, &gone);
-        let back = format!("link set eth0 up\nroute add default via {gateway}\n");
-        pod.namespace().ip(&back).unwrap();
+        assert_connections_alive(&open, &gone);
+        let restore_link = format!("link set eth0 up\nroute add default via {gateway}\n");
+        pod.namespace().run_ip_batch(&restore_link).unwrap();
         scene.set_endpoints(scene.pods());
     }
 }
 
 #[test]
-fn a_draining_pod_keeps_its_connections_and_gets_no_new_one_until_it_is_removed() {
+fn a_terminating_pod_gets_no_new_connections_and_keeps_existing_ones_until_it_is_removed() {
     let scene = Scene::new();
-    let open = scene.open(2 * scene.pods().len());
-    let datagrams = scene.ask_from(20_000..20_005);
-    let victims = [true, false].map(|local| scene.first(local).name);
+    let open = scene.hold_connections(2 * scene.pods().len());
+    let datagrams = scene.udp_responders(20_000..20_005);
+    let victims = [true, false].map(|local| scene.first_pod(local).name);
     let all = scene.pods().iter().map(Endpoint::from);
-    let (leaving, staying): (Vec<_>, Vec<_>) = all.partition(|it| victims.contains(&it.pod));
-    let draining = leaving.into_iter().map(Endpoint::ending);
+    let (leaving, staying): (Vec<_>, Vec<_>) =
+        all.partition(|endpoint| victims.contains(&endpoint.pod));
+    let draining = leaving.into_iter().map(Endpoint::into_terminating);
     scene.set_endpoints(draining.chain(staying.iter().cloned()));
 
-    let by_pod = scene.answers(60);
+    let by_pod = scene.count_responses(60);
     assert_eq!(by_pod.len(), 3, "{by_pod:?}");
-    let news = scene.ask_from(21_000..21_030);
-    let gets_new = |it: &String| by_pod.contains_key(it) || news.contains(it);
+    let new_udp_responders = scene.udp_responders(21_000..21_030);
+    let gets_new = |pod: &String| by_pod.contains_key(pod) || new_udp_responders.contains(pod);
     assert!(!victims.iter().any(gets_new));
-    assert_alive(&open, &[]);
-    // Flows go on where they were.
-    assert_eq!(scene.ask_from(20_000..20_005), datagrams);
+    assert_connections_alive(&open, &[]);
+    // Existing UDP flows keep their backends.
+    assert_eq!(scene.udp_responders(20_000..20_005), datagrams);
 
-    // Their time is up. What they still have is refused rather than left to wait.
+    // Remove the terminating pods. Their remaining connections are reset instead of being left to
+    // time out.
     scene.set_endpoints(staying);
-    assert_alive(&open, &victims);
-    let moved = scene.ask_from(20_000..20_005);
+    assert_connections_alive(&open, &victims);
+    let moved = scene.udp_responders(20_000..20_005);
     for (old, new) in datagrams.iter().zip(&moved) {
         let gone = victims.contains(old);
         assert!(
@@ -96,97 +101,102 @@ fn a_draining_pod_keeps_its_connections_and_gets_no_new_one_until_it_is_removed(
             "{old} {new}"
         );
     }
-    scene.answers(60);
+    scene.count_responses(60);
 }
 
 #[test]
-fn a_service_without_endpoints_refuses_at_once_and_other_ports_are_dropped() {
+fn a_service_without_endpoints_rejects_clients_immediately_and_other_vip_ports_drop_packets() {
     let scene = Scene::new();
-    let (client, vip) = (scene.lab.node("client"), probe::at(VIP, 80));
-    // Who knows the node by its link address is told; nobody else finds it any more.
-    let answers = || probe::ask(client, 0, vip).is_ok();
-    wait("the client knows the way", answers);
+    let (client, vip) = (scene.lab.netns("client"), probe::socket_addr(VIP, 80));
+    // Resolve the VIP first. Without endpoints it is no longer announced, so only clients that have
+    // cached the node's MAC address get a rejection.
+    let pod_responds = || probe::query_udp(client, 0, vip).is_ok();
+    wait_until("the client has resolved the VIP", pod_responds);
     scene.set_endpoints::<Endpoint>([]);
-    assert!(scene.announced().is_empty());
-    let refusals = || ["refused_reset", "refused_unreachable"].map(|it| scene.verdict("xdp", it));
+    assert!(scene.announced_vips().is_empty());
+    let refusals = || {
+        ["refused_reset", "refused_unreachable"].map(|verdict| scene.verdict_count("xdp", verdict))
+    };
     let before = refusals();
-    // The best of three: a refusal is quick, a loaded machine is not.
-    let soon = |attempt: &dyn Fn() -> std::io::Result<()>| {
-        let attempts = (0..3).map(|_| probe::failure(attempt));
+    // Take the fastest of three attempts, because a loaded machine adds delay.
+    let assert_refused_quickly = |attempt: &dyn Fn() -> std::io::Result<()>| {
+        let attempts = (0..3).map(|_| probe::expect_failure(attempt));
         let (kinds, times): (Vec<_>, Vec<_>) = attempts.unzip();
         assert_eq!(kinds, [ErrorKind::ConnectionRefused; 3]);
         let best = times.iter().min().unwrap();
         assert!(*best < Duration::from_millis(100), "{times:?}");
     };
     let capture = Capture::start(client);
-    soon(&|| probe::connect(client, 0, vip).map(drop));
-    soon(&|| probe::ask(client, 0, vip).map(drop));
-    assert_eq!(refusals(), before.map(|it| it + 3));
-    for packet in capture.packets() {
-        let ours = [*packet.src.ip(), *packet.dst.ip()].contains(&VIP);
-        assert!(packet.sound && ours, "{packet:?}");
+    assert_refused_quickly(&|| probe::connect(client, 0, vip).map(drop));
+    assert_refused_quickly(&|| probe::query_udp(client, 0, vip).map(drop));
+    assert_eq!(refusals(), before.map(|count| count + 3));
+    for packet in capture.into_ipv4_packets() {
+        let involves_vip = [*packet.src.ip(), *packet.dst.ip()].contains(&VIP);
+        assert!(packet.checksums_valid && involves_vip, "{packet:?}");
     }
 
-    // Silence on any other port, and each packet is met once: none goes round in circles.
+    // Packets to any other port get no response. Each is counted exactly once, which shows that
+    // none loops.
     let capture = Capture::start(client);
-    let patience = Duration::from_millis(500);
-    let other = probe::at(VIP, 81);
-    let (kind, _) = probe::failure(|| probe::connect_within(client, 0, other, patience));
+    let timeout = Duration::from_millis(500);
+    let other_port = probe::socket_addr(VIP, 81);
+    let (kind, _) =
+        probe::expect_failure(|| probe::connect_with_timeout(client, 0, other_port, timeout));
     assert_eq!(kind, ErrorKind::TimedOut);
-    let ask = || probe::ask_here(0, other, patience);
-    let (kind, _) = probe::failure(|| client.enter(ask).unwrap());
+    let ask = || probe::query_udp_in_current_netns(0, other_port, timeout);
+    let (kind, _) = probe::expect_failure(|| client.run_inside(ask).unwrap());
     assert_eq!(kind, ErrorKind::WouldBlock);
-    let packets = capture.packets();
-    let by_client = |it: &crate::capture::Packet| *it.src.ip() == CLIENT_ADDRESS;
-    assert!(packets.iter().all(by_client), "{packets:?}");
-    assert_eq!(scene.verdict("xdp", "vip_port"), packets.len() as u64);
+    let packets = capture.into_ipv4_packets();
+    let is_from_client = |packet: &crate::capture::Ipv4Packet| *packet.src.ip() == CLIENT_ADDRESS;
+    assert!(packets.iter().all(is_from_client), "{packets:?}");
+    assert_eq!(scene.verdict_count("xdp", "vip_port"), packets.len() as u64);
 
-    // It goes on where endpoints come back.
+    // The Service works again once it has endpoints.
     scene.set_endpoints(scene.pods());
-    wait("an answer", answers);
+    wait_until("a pod responds", pod_responds);
 }
 
 #[test]
-fn connections_of_an_endpoint_that_is_gone_go_on_where_they_are_left_to_it() {
-    let scene = Scene::with(scene::class_room(3), &["--gone-flows", "leave"]);
-    let open = scene.open(2 * scene.pods().len());
-    let left = [true, false].map(|local| scene.first(local));
+fn connections_to_a_removed_endpoint_survive_with_gone_flows_set_to_leave() {
+    let scene = Scene::with_topology(scene::topology_with_pods(3), &["--gone-flows", "leave"]);
+    let open = scene.hold_connections(2 * scene.pods().len());
+    let removed = [true, false].map(|local| scene.first_pod(local));
     let mut rest = scene.pods().to_vec();
-    rest.retain(|pod| !left.contains(pod));
+    rest.retain(|pod| !removed.contains(pod));
     scene.set_endpoints(&rest);
-    assert_alive(&open, &[]);
-    scene::assert_everyone(scene.answers(10).keys(), &rest);
-    // The next agent leaves them as well, until it is told otherwise.
+    assert_connections_alive(&open, &[]);
+    scene::assert_same_pods(scene.count_responses(10).keys(), &rest);
+    // The connections also survive a restart of the agent with the same flag.
     scene.agent.restart().unwrap();
-    assert_alive(&open, &[]);
-    let flows = scene.json("flows");
-    let mut flows = rows(&flows["flows"]).iter();
+    assert_connections_alive(&open, &[]);
+    let flows = scene.cli_json("flows");
+    let mut flows = json_rows(&flows["flows"]).iter();
     assert!(flows.all(|flow| flow["backend"].is_string()));
 }
 
 #[test]
-fn a_connection_never_reaches_the_pod_that_takes_the_place_of_its_own() {
-    let scene = Scene::with(scene::class_room(2), &[]);
-    let (first, next) = (scene.first(true), scene.first(false));
+fn an_old_connection_is_reset_and_never_reaches_the_pod_that_reuses_its_backend_index() {
+    let scene = Scene::with_topology(scene::topology_with_pods(2), &[]);
+    let (first, next) = (scene.first_pod(true), scene.first_pod(false));
     scene.set_endpoints([&first]);
     let id = || -> (u32, u32) {
-        let backends = scene.json("backends");
-        let id = text(row(&backends, "service", SERVICE), "id");
+        let backends = scene.cli_json("backends");
+        let id = string_field(find_row(&backends, "service", TCP_SERVICE), "id");
         let (index, generation) = id.split_once('.').unwrap();
         (index.parse().unwrap(), generation.parse().unwrap())
     };
     let (index, generation) = id();
-    let mut old = connected_to(&scene, &first.name);
+    let mut old = connect_to_pod(&scene, &first.name);
     scene.set_endpoints::<Endpoint>([]);
-    // What was given up is not given out again before this.
+    // Wait for the quarantine period, after which a freed backend index can be reused.
     sleep(Duration::from_millis(2100));
-    let capture = Capture::start(scene.lab.node(&next.name));
+    let capture = Capture::start(scene.lab.netns(&next.name));
     scene.set_endpoints([&next]);
-    assert_eq!(id(), (index, generation + 1), "the same place in the table");
+    assert_eq!(id(), (index, generation + 1), "the backend index is reused");
 
     assert_reset(&mut old);
-    let refused = scene.verdict("xdp", "refused_reset");
-    assert_eq!(refused, 1, "by the balancer, not by a pod");
-    let packets = capture.packets();
+    let refused = scene.verdict_count("xdp", "refused_reset");
+    assert_eq!(refused, 1, "Naru must send the reset, not a pod");
+    let packets = capture.into_ipv4_packets();
     assert!(packets.is_empty(), "{packets:?}");
 }

@@ -1,4 +1,4 @@
-//! What people are told when it cannot work: which object, and what to do about it.
+//! Error messages for setups that cannot work: they must name the cause and the remedy.
 
 use std::{
     fs,
@@ -11,155 +11,174 @@ use std::{
 use naru_lab::{Lab, ServiceSpec, Topology, UPLINK};
 
 use crate::scene::{
-    self, NODE, START, Scene, VIP, assert_says, naru_on, rows, text, wait, wait_for,
+    self, NODE, START_TIMEOUT, Scene, VIP, assert_contains_all, json_rows, naru_command,
+    string_field, wait_until, wait_with_timeout,
 };
 
-/// Runs a command that must end by itself with this code; gives what it complains of.
+/// Runs a command, asserts that it exits by itself with `code`, and returns its stderr.
 #[track_caller]
-fn ends(command: &mut Command, code: i32) -> String {
+fn run_expecting_exit_code(command: &mut Command, code: i32) -> String {
     let piped = command.stdin(Stdio::null()).stdout(Stdio::null());
     let mut child = piped.stderr(Stdio::piped()).spawn().unwrap();
-    wait_for(START, "it ends", || child.try_wait().unwrap().is_some());
+    wait_with_timeout(START_TIMEOUT, "the command exits", || {
+        child.try_wait().unwrap().is_some()
+    });
     let output = child.wait_with_output().unwrap();
-    let said = String::from_utf8(output.stderr).unwrap();
-    println!("{said}");
-    assert_eq!(output.status.code(), Some(code), "{said}");
-    said
+    let stderr = String::from_utf8(output.stderr).unwrap();
+    println!("{stderr}");
+    assert_eq!(output.status.code(), Some(code), "{stderr}");
+    stderr
 }
 
-/// An agent by flags.
-fn agent<'a>(more: &[&'a str]) -> Vec<&'a str> {
+/// Returns the arguments for an agent whose VIP and backend are given by flags.
+fn agent_args<'a>(extra_args: &[&'a str]) -> Vec<&'a str> {
     let vip = ["agent", "--vip", "192.168.56.11:80"];
-    [&vip[..], &["--backend", "10.244.1.2:3000"], more].concat()
+    [&vip[..], &["--backend", "10.244.1.2:3000"], extra_args].concat()
 }
 
-/// That it fails on the node, and says so.
+/// Asserts that the agent exits with code 1 on the node, and that its error contains all of
+/// `expected`.
 #[track_caller]
-fn fails(lab: &Lab, more: &[&str], words: &[&str]) {
-    let said = ends(&mut naru_on(lab, NODE, &agent(more)), 1);
-    assert_says(&said, words);
+fn assert_agent_fails(lab: &Lab, extra_args: &[&str], expected: &[&str]) {
+    let stderr = run_expecting_exit_code(&mut naru_command(lab, NODE, &agent_args(extra_args)), 1);
+    assert_contains_all(&stderr, expected);
 }
 
 #[test]
-fn without_privileges_the_missing_ones_and_sudo_are_named() {
-    let lab = Lab::build(scene::class_room(1)).unwrap();
-    // Where another user can run it, whatever the permissions of the target directory.
+fn an_unprivileged_agent_lists_the_missing_capabilities_and_suggests_sudo() {
+    let lab = Lab::build(scene::topology_with_pods(1)).unwrap();
+    // Copy the binary to where another user can run it, whatever the permissions of the target
+    // directory.
     let dir = tempfile::tempdir().unwrap();
     let program = dir.path().join("naru");
-    fs::copy(scene::naru(), &program).unwrap();
+    fs::copy(scene::naru_binary(), &program).unwrap();
     for path in [dir.path(), &program] {
         fs::set_permissions(path, PermissionsExt::from_mode(0o755)).unwrap();
     }
-    let mut command = lab.node(NODE).command("setpriv");
+    let mut command = lab.netns(NODE).command("setpriv");
     command.args(["--reuid=65534", "--clear-groups", "--"]);
-    command.arg(&program).args(agent(&["--interface", UPLINK]));
-    let said = ends(command.arg("--state-dir").arg(dir.path()), 1);
-    assert_says(&said, &["cap_bpf", "cap_net_admin", "sudo naru agent"]);
+    command
+        .arg(&program)
+        .args(agent_args(&["--interface", UPLINK]));
+    let stderr = run_expecting_exit_code(command.arg("--state-dir").arg(dir.path()), 1);
+    assert_contains_all(&stderr, &["cap_bpf", "cap_net_admin", "sudo naru agent"]);
 }
 
 #[test]
-fn an_interface_that_is_the_loopback_or_is_taken_or_cannot_is_named_with_the_remedy() {
-    let (lab, manifests) = scene::set_up(scene::class_room(1));
-    let on = |name, more: &[&str], words: &[&str]| {
-        fails(&lab, &[&["--interface", name], more].concat(), words);
+fn attaching_to_an_unusable_interface_fails_with_the_reason_and_a_remedy() {
+    let (lab, manifests) = scene::build_lab(scene::topology_with_pods(1));
+    let assert_fails_on = |name, extra_args: &[&str], expected: &[&str]| {
+        assert_agent_fails(
+            &lab,
+            &[&["--interface", name], extra_args].concat(),
+            expected,
+        );
     };
-    on("lo", &[], &["loopback", "--interface"]);
-    // cni0 is a bridge, whose driver has no XDP.
-    let words = ["cni0", "driver", "--attach generic"];
-    on("cni0", &["--attach", "native"], &words);
+    assert_fails_on("lo", &[], &["loopback", "--interface"]);
+    // cni0 is a bridge, and the bridge driver has no native XDP.
+    let expected = ["cni0", "driver", "--attach generic"];
+    assert_fails_on("cni0", &["--attach", "native"], &expected);
 
-    lab.attach_pass(NODE, UPLINK).unwrap();
+    lab.attach_xdp_pass(NODE, UPLINK).unwrap();
     let remedy = "ip link set dev eth0 xdp off";
-    let words = ["eth0", "another XDP program", remedy];
-    on(UPLINK, &[], &words);
-    on(UPLINK, &["--attach", "generic"], &words);
+    let expected = ["eth0", "another XDP program", remedy];
+    assert_fails_on(UPLINK, &[], &expected);
+    assert_fails_on(UPLINK, &["--attach", "generic"], &expected);
 
-    // The remedy is one, and nothing of the failures is in the way.
-    lab.node(NODE).sh(remedy).unwrap();
+    // The suggested remedy works, and the failed attempts left nothing that blocks the next agent.
+    lab.netns(NODE).run_shell(remedy).unwrap();
     let both = ["--interface", UPLINK, "--interface", "cni0"];
-    let scene = Scene::start(lab, manifests, &both);
+    let scene = Scene::start_agent(lab, manifests, &both);
     let status = scene.status();
-    let kinds = rows(&status["attachments"]).iter();
+    let kinds = json_rows(&status["attachments"]).iter();
     let kinds: Vec<_> = kinds
-        .map(|it| (text(it, "interface"), &it["native"]))
+        .map(|row| (string_field(row, "interface"), &row["native"]))
         .collect();
-    // By itself it takes what is sure to work.
+    // In automatic mode the agent selects generic XDP here, which is certain to work.
     let generic = &false.into();
     assert_eq!(kinds, [("cni0", generic), ("eth0", generic)]);
 }
 
 #[test]
-fn what_can_be_known_beforehand_is_told_before_anything_is_attached_or_pinned() {
-    let lab = Lab::build(scene::class_room(1)).unwrap();
+fn a_failed_start_explains_the_cause_and_leaves_nothing_attached_or_pinned() {
+    let lab = Lab::build(scene::topology_with_pods(1)).unwrap();
     let pins = format!("/sys/fs/bpf/naru-lab-{}-by-hand", lab.id());
     let key = lab.dir().join("gossip.key").display().to_string();
-    let fails = |more: &[&str], words: &[&str]| {
-        fails(&lab, &[&["--interface", UPLINK], more].concat(), words);
-        assert!(!Path::new(&pins).exists(), "{more:?} left pins");
+    let assert_fails_cleanly = |extra_args: &[&str], expected: &[&str]| {
+        assert_agent_fails(
+            &lab,
+            &[&["--interface", UPLINK], extra_args].concat(),
+            expected,
+        );
+        assert!(!Path::new(&pins).exists(), "{extra_args:?} left pins");
     };
-    let taken = || {
+    let bind_ports = || {
         let metrics = TcpListener::bind("127.0.0.1:9100");
         (metrics.unwrap(), UdpSocket::bind("0.0.0.0:7947").unwrap())
     };
-    let taken = lab.node(NODE).enter(taken).unwrap();
-    let words = ["--metrics 127.0.0.1:9100", "in use", "ss -ltnp"];
-    fails(&["--metrics", "127.0.0.1:9100"], &words);
+    let sockets = lab.netns(NODE).run_inside(bind_ports).unwrap();
+    let expected = ["--metrics 127.0.0.1:9100", "in use", "ss -ltnp"];
+    assert_fails_cleanly(&["--metrics", "127.0.0.1:9100"], &expected);
     let gossip = ["--gossip-key", &key];
-    fails(&gossip, &[&key, "No such file", "openssl rand"]);
+    assert_fails_cleanly(&gossip, &[&key, "No such file", "openssl rand"]);
     fs::write(&key, "0123456789abcdef").unwrap();
-    fails(&gossip, &[&key, "chmod 600"]);
+    assert_fails_cleanly(&gossip, &[&key, "chmod 600"]);
     fs::set_permissions(&key, PermissionsExt::from_mode(0o600)).unwrap();
-    let words = ["192.168.56.101:7947", "in use", "--gossip-address"];
-    fails(&gossip, &words);
-    let words = ["--cgroup /proc", "findmnt -t cgroup2"];
-    fails(&["--cgroup", "/proc"], &words);
-    drop(taken);
+    let expected = ["192.168.56.101:7947", "in use", "--gossip-address"];
+    assert_fails_cleanly(&gossip, &expected);
+    let expected = ["--cgroup /proc", "findmnt -t cgroup2"];
+    assert_fails_cleanly(&["--cgroup", "/proc"], &expected);
+    drop(sockets);
 
-    // What only attaching shows leaves nothing behind either: the uplink is attached to first.
+    // A failure during attachment leaves nothing behind either, although the uplink was attached
+    // first.
     let bridge = ["--interface", "cni0", "--attach", "native"];
-    fails(&bridge, &["cni0", "driver"]);
-    let shown = lab.node(NODE).sh("ip -details link show eth0");
+    assert_fails_cleanly(&bridge, &["cni0", "driver"]);
+    let shown = lab.netns(NODE).run_shell("ip -details link show eth0");
     assert!(!shown.unwrap().contains("xdp"));
-    lab.attach_pass(NODE, UPLINK).unwrap();
-    fails(&[], &["another XDP program"]);
+    lab.attach_xdp_pass(NODE, UPLINK).unwrap();
+    assert_fails_cleanly(&[], &["another XDP program"]);
 }
 
 #[test]
-fn of_two_services_on_one_frontend_both_are_named_and_the_first_is_served() {
-    let (lab, manifests) = scene::set_up(Topology::nuc());
+fn two_services_with_the_same_frontend_are_both_reported_and_the_first_is_served() {
+    let (lab, manifests) = scene::build_lab(Topology::three_nodes_five_pods());
     let rival = ServiceSpec::new("rival", VIP, 80, 3000);
-    manifests.service(&rival).unwrap();
+    manifests.write_service(&rival).unwrap();
     let dir = manifests.dir().display().to_string();
-    let words = ["nest-server", "rival", "192.168.56.11:80"];
-    let check = || naru_on(&lab, NODE, &["check", &dir]).output().unwrap();
+    let expected = ["nest-server", "rival", "192.168.56.11:80"];
+    let check = || naru_command(&lab, NODE, &["check", &dir]).output().unwrap();
     let output = check();
     assert_eq!(output.status.code(), Some(1));
-    assert_says(&String::from_utf8(output.stdout).unwrap(), &words);
+    assert_contains_all(&String::from_utf8(output.stdout).unwrap(), &expected);
 
-    let agent = lab.agent(NODE, scene::options(&manifests)).unwrap();
-    let problems = || scene::json(&agent, "status")["source"]["problems"].to_string();
-    assert_says(&problems(), &words);
-    scene::answers(&lab, scene::URL, 10);
+    let agent = lab
+        .start_agent(NODE, scene::agent_options(&manifests))
+        .unwrap();
+    let problems = || scene::cli_json(&agent, "status")["source"]["problems"].to_string();
+    assert_contains_all(&problems(), &expected);
+    scene::count_responses(&lab, scene::URL, 10);
 
-    manifests.remove("rival.yaml").unwrap();
-    wait("nothing is wrong", || problems() == "[]");
+    manifests.remove_file("rival.yaml").unwrap();
+    wait_until("no problem is reported", || problems() == "[]");
     assert!(check().status.success());
 }
 
 #[test]
-fn a_second_agent_is_refused_and_a_question_without_agent_ends_with_3() {
+fn a_second_agent_is_refused_and_queries_without_an_agent_exit_with_code_3() {
     let scene = Scene::new();
     let pid = scene.agent.pid().unwrap().to_string();
-    let ends = |args: &[&str], code| ends(&mut scene.agent.command(args), code);
-    let said = ends(&agent(&["--interface", UPLINK]), 1);
-    assert_says(&said, &["a naru agent", &pid, "--state-dir"]);
-    let said = ends(&["detach"], 1);
-    assert_says(&said, &["a naru agent", &pid, "stop it"]);
+    let run_cli =
+        |args: &[&str], code| run_expecting_exit_code(&mut scene.agent.cli_command(args), code);
+    let stderr = run_cli(&agent_args(&["--interface", UPLINK]), 1);
+    assert_contains_all(&stderr, &["a naru agent", &pid, "--state-dir"]);
+    let stderr = run_cli(&["detach"], 1);
+    assert_contains_all(&stderr, &["a naru agent", &pid, "stop it"]);
     scene.status();
 
     scene.agent.kill().unwrap();
-    for question in ["status", "services", "backends", "flows"] {
-        assert_says(&ends(&[question], 3), &["no naru agent", "naru agent"]);
+    for query in ["status", "services", "backends", "flows"] {
+        assert_contains_all(&run_cli(&[query], 3), &["no naru agent", "naru agent"]);
     }
-    ends(&["no-such-command"], 2);
+    run_cli(&["no-such-command"], 2);
 }

@@ -1,5 +1,5 @@
-//! Other ways in than the virtual IP: node ports and external IPs; and whose endpoints
-//! serve those who come by them.
+//! Node ports and external IPs, and the Service settings that apply to external clients: traffic
+//! policy, source ranges and session affinity.
 
 use std::{
     io::ErrorKind,
@@ -14,160 +14,183 @@ use serde_json::json;
 use crate::{
     probe,
     scene::{
-        CLIENT_ADDRESS, NODE, NODE_ADDRESS, Scene, VIP, assert_everyone, assert_in_turn, rows, wait,
+        CLIENT_ADDRESS, NODE, NODE_ADDRESS, Scene, VIP, assert_round_robin, assert_same_pods,
+        json_rows, wait_until,
     },
 };
 
-const PORT: u16 = 30_080;
+const NODE_PORT: u16 = 30_080;
 
-fn is_listed(scene: &Scene, frontend: &str) -> bool {
-    let services = scene.json("services");
-    let mut services = rows(&services).iter();
-    services.any(|row| rows(&row["frontends"]).contains(&frontend.into()))
+fn has_frontend(scene: &Scene, frontend: &str) -> bool {
+    let services = scene.cli_json("services");
+    let mut services = json_rows(&services).iter();
+    services.any(|row| json_rows(&row["frontends"]).contains(&frontend.into()))
 }
 
-/// Who answers on this address and port, over TCP and over UDP.
+/// Returns the pods that respond to ten TCP and ten UDP requests to this address and port, as
+/// `[tcp, udp]`.
 ///
-/// Each time from ports of its own: a pod cannot tell two conversations with one port
-/// of a client apart, by whatever ways they came.
-fn answers(scene: &Scene, at: Ipv4Addr, port: u16) -> [Vec<String>; 2] {
-    static NEXT: AtomicU16 = AtomicU16::new(20_000);
-    let first = NEXT.fetch_add(10, Ordering::Relaxed);
-    let (client, at) = (scene.lab.node("client"), probe::at(at, port));
+/// Each call uses fresh client ports, because a pod cannot distinguish two flows from the same
+/// client port that arrived through different frontends.
+fn tcp_and_udp_responders(scene: &Scene, address: Ipv4Addr, port: u16) -> [Vec<String>; 2] {
+    static NEXT_PORT: AtomicU16 = AtomicU16::new(20_000);
+    let first = NEXT_PORT.fetch_add(10, Ordering::Relaxed);
+    let (client, frontend) = (scene.lab.netns("client"), probe::socket_addr(address, port));
     let ports = first..first + 10;
-    let tcp = probe::who_from(client, ports.clone(), at);
-    [tcp, probe::ask_from(client, ports, at)]
+    let tcp = probe::tcp_responders(client, ports.clone(), frontend);
+    [tcp, probe::udp_responders(client, ports, frontend)]
 }
 
-fn assert_refused(scene: &Scene, at: Ipv4Addr, port: u16) {
-    let client = scene.lab.node("client");
-    let (kind, took) = probe::failure(|| probe::connect(client, 0, probe::at(at, port)));
+fn assert_refused(scene: &Scene, address: Ipv4Addr, port: u16) {
+    let client = scene.lab.netns("client");
+    let (kind, took) =
+        probe::expect_failure(|| probe::connect(client, 0, probe::socket_addr(address, port)));
     assert_eq!(kind, ErrorKind::ConnectionRefused);
     assert!(took < Duration::from_secs(1), "{took:?}");
 }
 
 #[test]
-fn a_node_port_is_reached_on_every_address_of_the_node_as_they_come_and_go() {
+fn a_node_port_follows_the_node_addresses_as_they_are_added_and_removed() {
     let mut scene = Scene::new();
-    scene.change(|it| it.on_node(PORT), |row| row["node_port"] == PORT);
-    let serves = |scene: &Scene, address| {
-        for answers in answers(scene, address, PORT) {
-            assert_in_turn(&answers, scene.pods());
+    scene.update_services(
+        |service| service.with_node_port(NODE_PORT),
+        |row| row["node_port"] == NODE_PORT,
+    );
+    let assert_served_at = |scene: &Scene, address| {
+        for answers in tcp_and_udp_responders(scene, address, NODE_PORT) {
+            assert_round_robin(&answers, scene.pods());
         }
     };
-    serves(&scene, NODE_ADDRESS);
-    assert!(is_listed(&scene, "10.244.1.1:30080/tcp"));
-    assert!(!is_listed(&scene, "127.0.0.1:30080/tcp"));
+    assert_served_at(&scene, NODE_ADDRESS);
+    assert!(has_frontend(&scene, "10.244.1.1:30080/tcp"));
+    assert!(!has_frontend(&scene, "127.0.0.1:30080/tcp"));
 
-    // The address comes and goes; what listens beside the node port is left alone.
+    // Add and remove a second node address. Its other ports are left to the host.
     let second = Ipv4Addr::new(192, 168, 56, 111);
     let node = scene.node().clone();
-    let address = |what: &str| {
-        let line = format!("address {what} {second}/24 dev eth0");
-        node.ip(&line).unwrap();
+    let change_address = |action: &str| {
+        let line = format!("address {action} {second}/24 dev eth0");
+        node.run_ip_batch(&line).unwrap();
     };
-    let listed = |scene: &Scene| is_listed(scene, "192.168.56.111:30080/udp");
-    address("add");
-    wait("the new address has the port", || listed(&scene));
-    serves(&scene, second);
-    assert_refused(&scene, second, PORT + 1);
-    address("del");
-    wait("the port goes with the address", || !listed(&scene));
+    let listed = |scene: &Scene| has_frontend(scene, "192.168.56.111:30080/udp");
+    change_address("add");
+    wait_until("the new address has the node port", || listed(&scene));
+    assert_served_at(&scene, second);
+    assert_refused(&scene, second, NODE_PORT + 1);
+    change_address("del");
+    wait_until("the node port is removed with the address", || {
+        !listed(&scene)
+    });
 
-    // Where that is asked for, on addresses of some networks only.
-    address("add");
-    scene.upgrade(&["--node-port-addresses", "192.168.56.111/32"]);
-    assert_refused(&scene, NODE_ADDRESS, PORT);
-    serves(&scene, second);
+    // `--node-port-addresses` limits node ports to addresses in the given networks.
+    change_address("add");
+    scene.restart_agent_with(&["--node-port-addresses", "192.168.56.111/32"]);
+    assert_refused(&scene, NODE_ADDRESS, NODE_PORT);
+    assert_served_at(&scene, second);
 }
 
 #[test]
 fn an_external_ip_that_is_routed_to_the_node_is_served_and_not_announced() {
     let scene = Scene::new();
     let external = Ipv4Addr::new(203, 0, 113, 7);
-    scene.change(
-        |it| it.with("externalIPs", "[203.0.113.7]"),
-        |row| rows(&row["frontends"]).len() == 2,
+    scene.update_services(
+        |service| service.with_spec_field("externalIPs", "[203.0.113.7]"),
+        |row| json_rows(&row["frontends"]).len() == 2,
     );
-    wait("an address is announced", || !scene.announced().is_empty());
-    assert_eq!(scene.announced(), [VIP.to_string()]);
+    wait_until("an address is announced", || {
+        !scene.announced_vips().is_empty()
+    });
+    assert_eq!(scene.announced_vips(), [VIP.to_string()]);
 
-    let client = scene.lab.node("client");
+    let client = scene.lab.netns("client");
     let route = format!("route add {external} via {NODE_ADDRESS}");
-    client.ip(&route).unwrap();
-    for answers in answers(&scene, external, 80) {
-        assert_in_turn(&answers, scene.pods());
+    client.run_ip_batch(&route).unwrap();
+    for answers in tcp_and_udp_responders(&scene, external, 80) {
+        assert_round_robin(&answers, scene.pods());
     }
-    // The pods of this node see the client itself, as by the virtual IP.
-    let mut stream = probe::connect(client, 0, probe::at(external, 80)).unwrap();
-    let (pod, seen) = probe::seen_as(&mut stream);
-    assert!(scene.pod(&pod).node != NODE || seen.ip() == CLIENT_ADDRESS);
+    // Local pods see the client's address, as they do through the VIP.
+    let mut stream = probe::connect(client, 0, probe::socket_addr(external, 80)).unwrap();
+    let (pod, source) = probe::query_pod_and_source(&mut stream);
+    assert!(scene.pod(&pod).node != NODE || source.ip() == CLIENT_ADDRESS);
 }
 
 #[test]
-fn under_policy_local_the_nodes_own_pods_serve_and_without_any_it_claims_nothing() {
+fn external_traffic_policy_local_uses_only_local_pods_and_withdraws_the_vip_without_any() {
     let scene = Scene::new();
-    let how = |it: ServiceSpec| it.on_node(PORT).with("externalTrafficPolicy", "Local");
-    scene.change(how, |row| row["external_policy"] == "Local");
-    let (here, elsewhere) = (scene.by(true), scene.by(false));
+    let modify = |service: ServiceSpec| {
+        service
+            .with_node_port(NODE_PORT)
+            .with_spec_field("externalTrafficPolicy", "Local")
+    };
+    scene.update_services(modify, |row| row["external_policy"] == "Local");
+    let (local_pods, remote_pods) = (scene.pods_by_locality(true), scene.pods_by_locality(false));
     let served_by = |port, pods| {
-        let at = if port == PORT { NODE_ADDRESS } else { VIP };
-        for answers in answers(&scene, at, port) {
-            assert_everyone(&answers, pods);
+        let address = if port == NODE_PORT { NODE_ADDRESS } else { VIP };
+        for answers in tcp_and_udp_responders(&scene, address, port) {
+            assert_same_pods(&answers, pods);
         }
     };
-    served_by(80, &here);
-    served_by(PORT, &here);
-    assert_eq!(scene.announced().len(), 1);
+    served_by(80, &local_pods);
+    served_by(NODE_PORT, &local_pods);
+    assert_eq!(scene.announced_vips().len(), 1);
 
-    // One that ends but still serves is better than none.
-    let ending = Endpoint::from(&here[0]).ending();
-    scene.set_endpoints(elsewhere.iter().map(Endpoint::from).chain([ending]));
-    served_by(80, &here[..1]);
+    // A terminating local endpoint that still serves is used as a last resort.
+    let terminating = Endpoint::from(&local_pods[0]).into_terminating();
+    scene.set_endpoints(remote_pods.iter().map(Endpoint::from).chain([terminating]));
+    served_by(80, &local_pods[..1]);
 
-    // None on this node: another one may have the address, and nobody is sent astray.
-    scene.set_endpoints(&elsewhere);
-    wait("nothing is announced", || scene.announced().is_empty());
-    let (client, at) = (scene.lab.node("client"), probe::at(NODE_ADDRESS, PORT));
-    let moment = Duration::from_millis(500);
-    let (kind, _) = probe::failure(|| probe::connect_within(client, 0, at, moment));
+    // Without local endpoints the node withdraws the VIP, so that another node can take it, and
+    // drops packets to the node port.
+    scene.set_endpoints(&remote_pods);
+    wait_until("nothing is announced", || scene.announced_vips().is_empty());
+    let (client, frontend) = (
+        scene.lab.netns("client"),
+        probe::socket_addr(NODE_ADDRESS, NODE_PORT),
+    );
+    let timeout = Duration::from_millis(500);
+    let (kind, _) =
+        probe::expect_failure(|| probe::connect_with_timeout(client, 0, frontend, timeout));
     assert_eq!(
         kind,
         ErrorKind::TimedOut,
-        "who is refused does not try again"
+        "packets must be dropped, because a refused client does not retry"
     );
 
     scene.set_endpoints(scene.pods());
-    wait("it is announced again", || !scene.announced().is_empty());
-    served_by(80, &here);
+    wait_until("the VIP is announced again", || {
+        !scene.announced_vips().is_empty()
+    });
+    served_by(80, &local_pods);
 }
 
 #[test]
-fn ranges_and_affinity_of_a_service_are_those_of_its_manifest() {
+fn source_ranges_and_session_affinity_from_the_manifest_are_enforced() {
     let scene = Scene::new();
-    let ranges = |list: &str, expected: &str| {
-        let how = |it: ServiceSpec| {
-            let it = it.with("loadBalancerSourceRanges", list);
-            it.with("sessionAffinity", "ClientIP").on_node(PORT)
+    let set_source_ranges = |list: &str, expected: &str| {
+        let modify = |service: ServiceSpec| {
+            let service = service.with_spec_field("loadBalancerSourceRanges", list);
+            service
+                .with_spec_field("sessionAffinity", "ClientIP")
+                .with_node_port(NODE_PORT)
         };
-        scene.change(how, |row| {
+        scene.update_services(modify, |row| {
             row["source_ranges"] == json!([expected]) && row["session_affinity"] == 10_800
         });
     };
-    ranges("[10.1.2.3/8]", "10.0.0.0/8");
-    let (client, patience) = (scene.lab.node("client"), Duration::from_millis(500));
-    let vip = probe::at(VIP, 80);
-    let (kind, _) = probe::failure(|| probe::connect_within(client, 0, vip, patience));
+    set_source_ranges("[10.1.2.3/8]", "10.0.0.0/8");
+    let (client, timeout) = (scene.lab.netns("client"), Duration::from_millis(500));
+    let vip = probe::socket_addr(VIP, 80);
+    let (kind, _) = probe::expect_failure(|| probe::connect_with_timeout(client, 0, vip, timeout));
     assert_eq!(kind, ErrorKind::TimedOut);
-    ranges("[192.168.56.0/24]", "192.168.56.0/24");
-    for mut answers in answers(&scene, VIP, 80) {
+    set_source_ranges("[192.168.56.0/24]", "192.168.56.0/24");
+    for mut answers in tcp_and_udp_responders(&scene, VIP, 80) {
         answers.dedup();
         assert_eq!(answers.len(), 1, "one client, one pod: {answers:?}");
     }
 }
 
 #[test]
-fn a_warning_comes_and_goes_with_the_setting_that_it_is_about() {
+fn the_ip_forwarding_warning_appears_and_disappears_with_the_sysctl() {
     let scene = Scene::new();
     let warned = || {
         scene.status()["warnings"]
@@ -176,7 +199,7 @@ fn a_warning_comes_and_goes_with_the_setting_that_it_is_about() {
     };
     for (value, expected) in [("0", true), ("1", false)] {
         let setting = [("ipv4/conf/eth0/forwarding", value)];
-        scene.node().sysctl(&setting).unwrap();
-        wait("the warning follows", || warned() == expected);
+        scene.node().set_sysctls(&setting).unwrap();
+        wait_until("the warning matches the sysctl", || warned() == expected);
     }
 }

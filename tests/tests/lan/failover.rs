@@ -1,330 +1,460 @@
-//! Nodes that elect the owner of an address, and what clients see when something happens
-//! to it. A few runs each; `cargo xtask bench failover` makes many.
+//! Election of a VIP's owner, and what clients observe when that node fails. Each fault runs only a
+//! few times here; `cargo xtask bench failover` collects statistics.
 
 use std::{collections::BTreeSet, net::Ipv4Addr, thread::sleep, time::Duration};
 
 use naru_lab::{
-    Algorithm, Burners, Cluster, Endpoint, Fate, Fault, Plan, Seen, ServiceSpec, Topology, UPLINK,
-    tutorial_services,
+    Algorithm, Cluster, ConnectionFate, CpuBurners, Endpoint, Fault, ServiceSpec, Topology,
+    TrialPlan, TrialRecording, UPLINK, tutorial_services,
 };
 
-use crate::scene::{VIP, cluster_options, json, rows, wait, wait_for};
+use crate::scene::{VIP, cli_json, cluster_options, json_rows, wait_until, wait_with_timeout};
 
-/// The worst that a failover may cost, in ms.
-const WORST: u64 = 1500;
+/// The longest outage that a failover may cause, in milliseconds.
+const MAX_OUTAGE_MS: u64 = 1500;
 
-/// Three nodes, whose pods answer clients themselves: by Maglev, so that all nodes agree.
-fn nodes() -> Cluster {
+/// Starts three nodes in DSR mode with Maglev, so that every node selects the same backend for a
+/// flow.
+fn start_dsr_cluster() -> Cluster {
     let services = tutorial_services();
-    let services = services.map(|it| it.by(Algorithm::Maglev).annotated("naru.dev/mode", "dsr"));
-    let options = cluster_options().services(services);
-    Cluster::start(Topology::nuc().with_client("far"), &options).unwrap()
+    let services = services.map(|service| {
+        service
+            .with_algorithm(Algorithm::Maglev)
+            .with_annotation("naru.dev/mode", "dsr")
+    });
+    let options = cluster_options().with_services(services);
+    Cluster::start(
+        Topology::three_nodes_five_pods().with_client("far"),
+        &options,
+    )
+    .unwrap()
 }
 
-/// The one owner, once it has stayed that for a while.
-pub fn owner(cluster: &Cluster) -> String {
+/// Waits until the same single node has answered ARP for the VIP several times in a row, and
+/// returns its name.
+pub fn wait_for_stable_owner(cluster: &Cluster) -> String {
     let mut last = Vec::new();
-    let mut times = 0;
-    wait("one node owns the address", || {
-        let owners = cluster.owners(VIP).unwrap();
-        times = if owners == last { times + 1 } else { 0 };
+    let mut repeats = 0;
+    wait_until("one node owns the address", || {
+        let owners = cluster.probe_arp_responders(VIP).unwrap();
+        repeats = if owners == last { repeats + 1 } else { 0 };
         last = owners;
-        last.len() == 1 && times >= 5
+        last.len() == 1 && repeats >= 5
     });
     last.remove(0)
 }
 
-/// Names of all nodes but one.
-fn others(cluster: &Cluster, but: &str) -> Vec<String> {
+/// Returns the names of all nodes other than `except`.
+fn other_nodes(cluster: &Cluster, except: &str) -> Vec<String> {
     let nodes = cluster.lab().topology().nodes.iter();
-    let others = nodes.filter(|it| it.name != but);
-    others.map(|it| it.name.clone()).collect()
+    let others = nodes.filter(|node| node.name != except);
+    others.map(|node| node.name.clone()).collect()
 }
 
-/// The nodes whose pods answered requests that were made since then.
-fn answering(cluster: &Cluster, seen: &Seen, since: Duration) -> BTreeSet<String> {
-    let requests = seen.requests.0.iter().filter(|it| it.sent >= since);
-    let pods = requests.filter_map(|it| Some(&it.answer.as_ref()?.1));
+/// Returns the nodes whose pods responded to requests sent at or after `since`.
+fn responding_nodes(
+    cluster: &Cluster,
+    observation: &TrialRecording,
+    since: Duration,
+) -> BTreeSet<String> {
+    let requests = observation
+        .udp_probes
+        .0
+        .iter()
+        .filter(|request| request.sent_at >= since);
+    let pods = requests.filter_map(|request| Some(&request.reply.as_ref()?.1));
     let node = |pod: &String| cluster.lab().pod(pod).spec().node.clone();
     pods.map(node).collect()
 }
 
-/// What is seen of a fault of the owner, and of its end.
-fn both(cluster: &Cluster, plan: &Plan, fault: Fault, owner: &str) -> [Seen; 2] {
-    let first = plan.observe(cluster, |it| fault.begin(it, owner)).unwrap();
-    let second = plan.observe(cluster, |it| fault.end(it, owner)).unwrap();
-    [first, second]
+/// Injects `fault` on the owner and then reverts it. Returns what clients observed in each of the
+/// two phases.
+fn observe_fault_and_recovery(
+    cluster: &Cluster,
+    plan: &TrialPlan,
+    fault: Fault,
+    owner: &str,
+) -> [TrialRecording; 2] {
+    let during_fault = plan
+        .run_trial(cluster, |cluster| fault.inject(cluster, owner))
+        .unwrap();
+    let during_recovery = plan
+        .run_trial(cluster, |cluster| fault.revert(cluster, owner))
+        .unwrap();
+    [during_fault, during_recovery]
 }
 
 #[test]
-fn another_node_takes_over_from_one_without_power() {
-    let cluster = nodes();
-    let owner = owner(&cluster);
-    let plan = Plan::new(&cluster).holding(40);
-    let [off, on] = both(&cluster, &plan, Fault::NodeOff, &owner);
-    let outcome = off.outcome();
-    assert!(outcome.calm, "{outcome:?}");
-    assert!(outcome.gap.is_some_and(|gap| gap <= WORST), "{outcome:?}");
-    // Its pods take no new flows either.
-    assert!(outcome.lossy <= WORST, "{outcome:?}");
-    assert_eq!(outcome.several, 0, "{outcome:?}");
-    let since = off.fault + Duration::from_millis(WORST);
-    assert!(!answering(&cluster, &off, since).contains(&owner));
-    // What is elsewhere, and still leads there, goes on.
-    assert!(outcome.connections[&Fate::Alive] > 0, "{outcome:?}");
-    assert!(outcome.connections[&Fate::PodGone] > 0, "{outcome:?}");
-    let unexplained = outcome.connections.get(&Fate::Unexplained);
+fn another_node_takes_over_the_vip_when_its_owner_loses_power() {
+    let cluster = start_dsr_cluster();
+    let owner = wait_for_stable_owner(&cluster);
+    let plan = TrialPlan::new(&cluster).with_connections(40);
+    let [off, on] = observe_fault_and_recovery(&cluster, &plan, Fault::NodeOff, &owner);
+    let outcome = off.compute_metrics();
+    assert!(outcome.recovered, "{outcome:?}");
+    assert!(
+        outcome
+            .longest_gap_ms
+            .is_some_and(|gap| gap <= MAX_OUTAGE_MS),
+        "{outcome:?}"
+    );
+    // The pods of the failed node stop receiving new flows as well.
+    assert!(outcome.time_to_last_loss_ms <= MAX_OUTAGE_MS, "{outcome:?}");
+    assert_eq!(outcome.multiple_owners_ms, 0, "{outcome:?}");
+    let since = off.fault_started_at + Duration::from_millis(MAX_OUTAGE_MS);
+    assert!(!responding_nodes(&cluster, &off, since).contains(&owner));
+    // Connections to pods on other nodes survive if they still hash to the same pod.
+    assert!(
+        outcome.connections_by_fate[&ConnectionFate::Alive] > 0,
+        "{outcome:?}"
+    );
+    assert!(
+        outcome.connections_by_fate[&ConnectionFate::PodGone] > 0,
+        "{outcome:?}"
+    );
+    let unexplained = outcome
+        .connections_by_fate
+        .get(&ConnectionFate::Unexplained);
     assert_eq!(unexplained, None, "{outcome:?}");
-    nothing_lost(&on, 40);
+    assert_nothing_lost(&on, 40);
 }
 
 #[test]
-fn a_planned_stop_loses_nothing() {
-    stop_and_start(&nodes());
+fn a_graceful_agent_stop_loses_no_request_or_connection_in_dsr_mode() {
+    assert_owner_restart_loses_nothing(&start_dsr_cluster());
 }
 
-/// In mode nat, by round robin: only the node where a connection began knows its backend.
+/// With NAT and round robin, only the node that accepted a connection knows its backend.
 #[test]
-fn a_planned_stop_loses_nothing_that_one_node_alone_knows() {
-    let options = cluster_options().services(tutorial_services());
-    stop_and_start(&Cluster::start(Topology::nuc(), &options).unwrap());
+fn a_graceful_agent_stop_loses_no_request_or_connection_in_nat_mode() {
+    let options = cluster_options().with_services(tutorial_services());
+    assert_owner_restart_loses_nothing(
+        &Cluster::start(Topology::three_nodes_five_pods(), &options).unwrap(),
+    );
 }
 
-fn stop_and_start(cluster: &Cluster) {
-    let plan = Plan::new(cluster).holding(20);
-    for seen in both(cluster, &plan, Fault::AgentStopped, &owner(cluster)) {
-        nothing_lost(&seen, 20);
+fn assert_owner_restart_loses_nothing(cluster: &Cluster) {
+    let plan = TrialPlan::new(cluster).with_connections(20);
+    for observation in observe_fault_and_recovery(
+        cluster,
+        &plan,
+        Fault::AgentStopped,
+        &wait_for_stable_owner(cluster),
+    ) {
+        assert_nothing_lost(&observation, 20);
     }
 }
 
-/// A cable that was pulled and is plugged in again, and nodes that come and go as planned.
+/// Covers a link that goes down and comes back, and nodes that join and leave gracefully.
 #[test]
 #[ignore = "takes long: cargo xtask test --all"]
-fn what_ends_well_breaks_nothing() {
-    let cluster = nodes();
-    let plan = Plan::new(&cluster).holding(20);
-    let cut = both(&cluster, &plan, Fault::CableCut, &owner(&cluster));
-    let outcome = cut[0].outcome();
-    let quick = outcome.lossy <= WORST && outcome.several == 0;
+fn link_recovery_and_graceful_node_changes_lose_no_request() {
+    let cluster = start_dsr_cluster();
+    let plan = TrialPlan::new(&cluster).with_connections(20);
+    let cut = observe_fault_and_recovery(
+        &cluster,
+        &plan,
+        Fault::CableUnplugged,
+        &wait_for_stable_owner(&cluster),
+    );
+    let outcome = cut[0].compute_metrics();
+    let quick = outcome.time_to_last_loss_ms <= MAX_OUTAGE_MS && outcome.multiple_owners_ms == 0;
     assert!(quick, "{outcome:?}");
-    assert_eq!(outcome.connections.get(&Fate::Unexplained), None);
-    assert_eq!(cut[1].outcome().several, 0);
-    nothing_lost(&cut[1], 20);
-    let first = owner(&cluster);
-    cluster.leave(&first).unwrap();
-    assert_ne!(owner(&cluster), first);
-    let [added, removed] = both(&cluster, &plan, Fault::NodeAdded, &first);
-    nothing_lost(&added, 20);
-    assert!(added.near.since(added.fault).contains(&*first));
-    let outcome = removed.outcome();
-    assert!(outcome.calm && outcome.lost == 0, "{outcome:?}");
-    let kinds: Vec<_> = outcome.connections.keys().copied().collect();
-    assert_eq!(kinds, [Fate::Alive, Fate::PodGone], "{outcome:?}");
+    assert_eq!(
+        outcome
+            .connections_by_fate
+            .get(&ConnectionFate::Unexplained),
+        None
+    );
+    assert_eq!(cut[1].compute_metrics().multiple_owners_ms, 0);
+    assert_nothing_lost(&cut[1], 20);
+    let first = wait_for_stable_owner(&cluster);
+    cluster.remove_node(&first).unwrap();
+    assert_ne!(wait_for_stable_owner(&cluster), first);
+    let [added, removed] = observe_fault_and_recovery(&cluster, &plan, Fault::NodeAdded, &first);
+    assert_nothing_lost(&added, 20);
+    assert!(
+        added
+            .arp_probes
+            .responders_since(added.fault_started_at)
+            .contains(&*first)
+    );
+    let outcome = removed.compute_metrics();
+    assert!(outcome.recovered && outcome.lost_probes == 0, "{outcome:?}");
+    let kinds: Vec<_> = outcome.connections_by_fate.keys().copied().collect();
+    assert_eq!(
+        kinds,
+        [ConnectionFate::Alive, ConnectionFate::PodGone],
+        "{outcome:?}"
+    );
 }
 
-/// With --no-preempt; and a node that came back takes only what nobody else can.
+/// With `--no-preempt`, a node that has recovered takes a VIP only if no other node can.
 #[test]
-fn an_address_stays_where_it_is_where_nodes_do_not_preempt() {
-    let options =
-        cluster_options()
-            .services(tutorial_services())
-            .args(["--no-preempt", "--hold-down", "20"]);
-    let cluster = Cluster::start(Topology::nuc(), &options).unwrap();
-    let first = owner(&cluster);
-    let is = |node: &str, state: &str| {
-        let status = json(cluster.agent(node).unwrap(), "status");
+fn with_no_preempt_a_vip_does_not_move_back_to_a_recovered_node() {
+    let options = cluster_options()
+        .with_services(tutorial_services())
+        .with_agent_args(["--no-preempt", "--hold-down", "20"]);
+    let cluster = Cluster::start(Topology::three_nodes_five_pods(), &options).unwrap();
+    let first = wait_for_stable_owner(&cluster);
+    let is_in_state = |node: &str, state: &str| {
+        let status = cli_json(cluster.agent(node).unwrap(), "status");
         status["gossip"]["members"][node]["state"] == state
     };
-    // So are those who have just been started.
+    // Newly started agents are held down too, so wait for that period to end.
     let minute = Duration::from_secs(60);
-    wait_for(minute, "nobody is held down", || {
-        cluster.agents().all(|agent| is(agent.node(), "ready"))
+    wait_with_timeout(minute, "no node is held down", || {
+        cluster
+            .agents()
+            .all(|agent| is_in_state(agent.node_name(), "ready"))
     });
-    assert_eq!(owner(&cluster), first);
-    let plan = Plan::new(&cluster);
-    let [off, on] = both(&cluster, &plan, Fault::NodeOff, &first);
-    assert_eq!(off.outcome().changes, 1);
-    let second = owner(&cluster);
-    assert_eq!((on.outcome().changes, on.outcome().lost), (0, 0));
-    assert!(is(&first, "held down"));
-    cluster.off(&second).unwrap();
-    let third = owner(&cluster);
-    assert!(is(&first, "held down"));
-    assert_ne!(third, first, "the other one was there all the time");
-    // Better one that came back a moment ago than nobody.
-    cluster.off(&third).unwrap();
-    assert_eq!(owner(&cluster), first);
+    assert_eq!(wait_for_stable_owner(&cluster), first);
+    let plan = TrialPlan::new(&cluster);
+    let [off, on] = observe_fault_and_recovery(&cluster, &plan, Fault::NodeOff, &first);
+    assert_eq!(off.compute_metrics().owner_changes, 1);
+    let second = wait_for_stable_owner(&cluster);
+    assert_eq!(
+        (
+            on.compute_metrics().owner_changes,
+            on.compute_metrics().lost_probes
+        ),
+        (0, 0)
+    );
+    assert!(is_in_state(&first, "held down"));
+    cluster.power_off(&second).unwrap();
+    let third = wait_for_stable_owner(&cluster);
+    assert!(is_in_state(&first, "held down"));
+    assert_ne!(third, first, "the node that never failed must be preferred");
+    // A held-down node still takes the VIP if it is the only node left.
+    cluster.power_off(&third).unwrap();
+    assert_eq!(wait_for_stable_owner(&cluster), first);
 }
 
-/// It said goodbye, so nobody is alarmed; but nobody answers ARP there any more, either.
+/// The agent left gracefully, so gossip reports no failure. The other nodes notice the power-off
+/// because the node stops answering ARP.
 #[test]
 #[ignore = "takes long: cargo xtask test --all"]
-fn a_node_that_is_switched_off_after_its_agent_takes_no_new_flows() {
-    let cluster = nodes();
-    let owner = owner(&cluster);
-    let other = &others(&cluster, &owner)[0];
+fn a_node_powered_off_after_its_agent_stopped_gets_no_new_flows() {
+    let cluster = start_dsr_cluster();
+    let owner = wait_for_stable_owner(&cluster);
+    let other = &other_nodes(&cluster, &owner)[0];
     cluster.agent(other).unwrap().stop().unwrap();
-    // Its kernel goes on.
-    let plan = Plan::new(&cluster);
-    let idle = || plan.observe(&cluster, |_| Ok(())).unwrap();
-    let is_asked = |seen: &Seen| answering(&cluster, seen, Duration::ZERO).contains(other);
-    let seen = idle();
-    nothing_lost(&seen, 0);
-    assert!(is_asked(&seen));
-    cluster.off(other).unwrap();
-    let agent = cluster.agent(&owner).unwrap();
-    wait("its backends take nothing", || {
-        let backends = json(agent, "backends");
-        let mut there = rows(&backends).iter().filter(|it| it["node"] == **other);
-        there.all(|it| it["condition"] == "lost")
-    });
-    nothing_lost(&idle(), 0);
-    cluster.on(other).unwrap();
-    wait("its pods take flows again", || is_asked(&idle()));
-}
-
-/// Every request was answered, and each of so many connections goes on.
-#[track_caller]
-fn nothing_lost(seen: &Seen, held: usize) {
-    let outcome = seen.outcome();
-    assert!(outcome.calm && outcome.lost == 0, "{outcome:?}");
-    let alive = outcome.connections.get(&Fate::Alive).copied();
-    assert_eq!(alive.unwrap_or_default(), held, "{outcome:?}");
-    assert!(outcome.connections.len() <= 1, "{outcome:?}");
-}
-
-#[test]
-fn an_agent_that_hangs_does_not_go_on_answering() {
-    let cluster = nodes();
-    let owner = owner(&cluster);
-    let plan = Plan::new(&cluster);
-    let [paused, resumed] = both(&cluster, &plan, Fault::AgentPaused, &owner);
-    let since = paused.fault + Duration::from_millis(WORST);
-    assert!(!paused.near.since(since).contains(&*owner));
-    let outcome = paused.outcome();
-    assert!(outcome.gap.is_some_and(|gap| gap <= WORST), "{outcome:?}");
-    assert_eq!(outcome.several, 0, "{outcome:?}");
-    let outcome = resumed.outcome();
-    assert!(outcome.calm, "{outcome:?}");
-    assert!(outcome.single_after <= 2000, "{outcome:?}");
-}
-
-#[test]
-fn each_side_of_a_split_has_one_owner_and_the_whole_one_again() {
-    let cluster = nodes();
-    let owner = owner(&cluster);
-    let plan = Plan {
-        far: Some("far".to_owned()),
-        ..Plan::new(&cluster).holding(20)
+    // The node's datapath keeps forwarding without its agent.
+    let plan = TrialPlan::new(&cluster);
+    let idle = || plan.run_trial(&cluster, |_| Ok(())).unwrap();
+    let gets_requests = |observation: &TrialRecording| {
+        responding_nodes(&cluster, observation, Duration::ZERO).contains(other)
     };
-    let [split, united] = both(&cluster, &plan, Fault::Split, &owner);
-    let since = split.fault + Duration::from_millis(WORST);
-    let near = split.near.since(since);
-    assert!(near.len() == 1 && !near.contains(&*owner), "{near:?}");
-    assert_eq!(split.far.as_ref().unwrap().since(since), [&*owner].into());
-    assert_eq!(split.outcome().several, 0);
-    let outcome = united.outcome();
-    assert!(outcome.single_after <= 2000, "{united:?}");
-    assert!(outcome.calm && outcome.lost == 0, "{outcome:?}");
-    // A known fault: while both still answer, for a tenth of a second, a connection may come to the
-    // one that does not know it, and end. docs/failover.md says so.
-    let alive = outcome.connections.get(&Fate::Alive).copied();
-    assert!(alive.is_some_and(|it| it >= 15), "{outcome:?}");
+    let observation = idle();
+    assert_nothing_lost(&observation, 0);
+    assert!(gets_requests(&observation));
+    cluster.power_off(other).unwrap();
+    let agent = cluster.agent(&owner).unwrap();
+    wait_until("the node's backends are marked as lost", || {
+        let backends = cli_json(agent, "backends");
+        let mut node_backends = json_rows(&backends)
+            .iter()
+            .filter(|row| row["node"] == **other);
+        node_backends.all(|row| row["condition"] == "lost")
+    });
+    assert_nothing_lost(&idle(), 0);
+    cluster.power_on(other).unwrap();
+    wait_until("the node's pods get new flows again", || {
+        gets_requests(&idle())
+    });
 }
 
-/// The kernel holds gossip for them until ARP gives up, which must not delay gossip for the others.
+/// Asserts that every request was answered and that all `held_connections` long-lived connections
+/// survived.
+#[track_caller]
+fn assert_nothing_lost(observation: &TrialRecording, held_connections: usize) {
+    let outcome = observation.compute_metrics();
+    assert!(outcome.recovered && outcome.lost_probes == 0, "{outcome:?}");
+    let alive = outcome
+        .connections_by_fate
+        .get(&ConnectionFate::Alive)
+        .copied();
+    assert_eq!(alive.unwrap_or_default(), held_connections, "{outcome:?}");
+    assert!(outcome.connections_by_fate.len() <= 1, "{outcome:?}");
+}
+
 #[test]
-fn nodes_hear_each_other_while_many_others_are_switched_off() {
+fn a_node_whose_agent_hangs_stops_answering_arp_and_another_takes_over() {
+    let cluster = start_dsr_cluster();
+    let owner = wait_for_stable_owner(&cluster);
+    let plan = TrialPlan::new(&cluster);
+    let [paused, resumed] = observe_fault_and_recovery(&cluster, &plan, Fault::AgentPaused, &owner);
+    let since = paused.fault_started_at + Duration::from_millis(MAX_OUTAGE_MS);
+    assert!(!paused.arp_probes.responders_since(since).contains(&*owner));
+    let outcome = paused.compute_metrics();
+    assert!(
+        outcome
+            .longest_gap_ms
+            .is_some_and(|gap| gap <= MAX_OUTAGE_MS),
+        "{outcome:?}"
+    );
+    assert_eq!(outcome.multiple_owners_ms, 0, "{outcome:?}");
+    let outcome = resumed.compute_metrics();
+    assert!(outcome.recovered, "{outcome:?}");
+    assert!(outcome.time_to_single_owner_ms <= 2000, "{outcome:?}");
+}
+
+#[test]
+fn each_side_of_a_split_network_elects_one_vip_owner_and_one_remains_after_healing() {
+    let cluster = start_dsr_cluster();
+    let owner = wait_for_stable_owner(&cluster);
+    let plan = TrialPlan {
+        second_client: Some("far".to_owned()),
+        ..TrialPlan::new(&cluster).with_connections(20)
+    };
+    let [split, united] = observe_fault_and_recovery(&cluster, &plan, Fault::Partition, &owner);
+    let since = split.fault_started_at + Duration::from_millis(MAX_OUTAGE_MS);
+    let near = split.arp_probes.responders_since(since);
+    assert!(near.len() == 1 && !near.contains(&*owner), "{near:?}");
+    assert_eq!(
+        split
+            .second_client_arp_probes
+            .as_ref()
+            .unwrap()
+            .responders_since(since),
+        [&*owner].into()
+    );
+    assert_eq!(split.compute_metrics().multiple_owners_ms, 0);
+    let outcome = united.compute_metrics();
+    assert!(outcome.time_to_single_owner_ms <= 2000, "{united:?}");
+    assert!(outcome.recovered && outcome.lost_probes == 0, "{outcome:?}");
+    // Known limitation (see docs/failover.md): both owners answer ARP for about 0.1 s after the
+    // partition heals. A connection can then reach the node that has no flow entry for it, and
+    // break.
+    let alive = outcome
+        .connections_by_fate
+        .get(&ConnectionFate::Alive)
+        .copied();
+    assert!(alive.is_some_and(|count| count >= 15), "{outcome:?}");
+}
+
+/// The kernel queues datagrams for absent nodes until ARP fails. That must not delay gossip to the
+/// live nodes.
+#[test]
+fn gossip_between_live_nodes_is_not_delayed_by_many_unreachable_seeds() {
     let absent = (150..200).map(|n| format!("--join=192.168.56.{n}"));
-    let options = cluster_options().services(tutorial_services());
-    let cluster = Cluster::start(Topology::nuc(), &options.args(absent)).unwrap();
-    // ARP gives up after three seconds.
+    let options = cluster_options().with_services(tutorial_services());
+    let cluster = Cluster::start(
+        Topology::three_nodes_five_pods(),
+        &options.with_agent_args(absent),
+    )
+    .unwrap();
+    // ARP resolution fails after three seconds.
     sleep(Duration::from_secs(3));
     for agent in cluster.agents() {
-        let gossip = &json(agent, "status")["gossip"];
+        let gossip = &cli_json(agent, "status")["gossip"];
         assert_eq!(gossip["members"].as_object().unwrap().len(), 3, "{gossip}");
-        assert!(!agent.log().contains("disappeared"), "{}", agent.log());
+        assert!(
+            !agent.read_log().contains("disappeared"),
+            "{}",
+            agent.read_log()
+        );
     }
 }
 
 #[test]
 #[ignore = "takes long: cargo xtask test --all"]
-fn owners_stay_while_all_cores_are_busy() {
-    let cluster = nodes();
-    owner(&cluster);
+fn the_vip_owner_does_not_change_while_all_cpus_are_saturated() {
+    let cluster = start_dsr_cluster();
+    wait_for_stable_owner(&cluster);
     let time = Duration::from_secs(20);
-    let plan = Plan {
-        after: (time, time),
-        ..Plan::new(&cluster)
+    let plan = TrialPlan {
+        time_after_fault: (time, time),
+        ..TrialPlan::new(&cluster)
     };
     let mut burners = None;
-    let seen = plan.observe(&cluster, |_| {
-        burners = Some(Burners::start());
+    let observation = plan.run_trial(&cluster, |_| {
+        burners = Some(CpuBurners::start());
         Ok(())
     });
     drop(burners);
-    let outcome = seen.unwrap().outcome();
-    assert_eq!((outcome.changes, outcome.several), (0, 0), "{outcome:?}");
+    let outcome = observation.unwrap().compute_metrics();
+    assert_eq!(
+        (outcome.owner_changes, outcome.multiple_owners_ms),
+        (0, 0),
+        "{outcome:?}"
+    );
 }
 
-/// How many addresses nodes say that they announce; none while one is busy: with thousands,
-/// unoptimised agents that share two cores are for longer than `naru status` waits.
-fn announced(cluster: &Cluster, nodes: &[String]) -> usize {
-    let status = |node: &String| cluster.agent(node).unwrap().json(&["status"]).ok();
+/// Returns the total number of VIPs that `nodes` announce, or 0 if any agent does not respond. With
+/// thousands of VIPs, debug builds that share two cores can be busy for longer than the timeout of
+/// `naru status`.
+fn count_announced_vips(cluster: &Cluster, nodes: &[String]) -> usize {
+    let status = |node: &String| cluster.agent(node).unwrap().run_cli_json(&["status"]).ok();
     let all: Option<Vec<_>> = nodes.iter().map(status).collect();
     let all = all.into_iter().flatten();
-    all.map(|it| {
-        assert!(rows(&it["gossip"]["lost"]).len() < 2, "{}", it["gossip"]);
-        rows(&it["announced"]).len()
+    all.map(|status| {
+        assert!(
+            json_rows(&status["gossip"]["lost"]).len() < 2,
+            "{}",
+            status["gossip"]
+        );
+        json_rows(&status["announced"]).len()
     })
     .sum()
 }
 
-/// What a node sends in a second while nothing happens: frames, and bytes.
-fn idle(cluster: &Cluster) -> [u64; 2] {
-    const WHILE: u64 = 10;
+/// Measures the frames and bytes per second that nuc01 sends while the cluster is idle.
+fn measure_idle_traffic(cluster: &Cluster) -> [u64; 2] {
+    const SECONDS: u64 = 10;
     let sent = || {
         let show = format!("ip -s -j link show {UPLINK}");
-        let text = cluster.lab().node("nuc01").sh(&show).unwrap();
+        let text = cluster.lab().netns("nuc01").run_shell(&show).unwrap();
         let links: serde_json::Value = serde_json::from_str(&text).unwrap();
         let sent = &links[0]["stats64"]["tx"];
-        ["packets", "bytes"].map(|it| sent[it].as_u64().unwrap())
+        ["packets", "bytes"].map(|counter| sent[counter].as_u64().unwrap())
     };
     let before = sent();
-    sleep(Duration::from_secs(WHILE));
+    sleep(Duration::from_secs(SECONDS));
     let after = sent();
-    [0, 1].map(|it| (after[it] - before[it]) / WHILE)
+    [0, 1].map(|index| (after[index] - before[index]) / SECONDS)
 }
 
 #[test]
 #[ignore = "takes long: cargo xtask test --all"]
-fn two_thousand_addresses_move_as_quickly_as_one() {
-    const MANY: usize = 2000;
-    let cluster = nodes();
-    let one = idle(&cluster);
+fn two_thousand_vips_fail_over_as_quickly_as_one() {
+    const VIP_COUNT: usize = 2000;
+    let cluster = start_dsr_cluster();
+    let with_one_vip = measure_idle_traffic(&cluster);
     let pods = cluster.lab().topology().pods.iter();
     let pods: Vec<Endpoint> = pods.map(Into::into).collect();
-    let all = (0..MANY).map(|n| {
+    let all = (0..VIP_COUNT).map(|n| {
         let address = Ipv4Addr::new(10, 99, (n / 200) as u8, (n % 200) as u8 + 1);
         let service = ServiceSpec::new(&format!("s{n}"), address, 80, 3000);
-        format!("{}---\n{}", service.yaml(), service.endpoints_yaml(&pods))
+        format!(
+            "{}---\n{}",
+            service.to_yaml(),
+            service.endpoints_yaml(&pods)
+        )
     });
     let all = all.collect::<Vec<_>>().join("---\n");
-    cluster.manifests().write("many.yaml", &all).unwrap();
-    let all_are = |nodes: &[String]| {
-        wait_for(Duration::from_secs(90), "all are announced", || {
-            announced(&cluster, nodes) > MANY
+    cluster.manifests().write_file("many.yaml", &all).unwrap();
+    let wait_until_all_announced = |nodes: &[String]| {
+        wait_with_timeout(Duration::from_secs(90), "all VIPs are announced", || {
+            count_announced_vips(&cluster, nodes) > VIP_COUNT
         });
     };
-    all_are(&others(&cluster, ""));
-    // Bursts of announcements last five seconds.
+    wait_until_all_announced(&other_nodes(&cluster, ""));
+    // Wait out the five-second burst of gratuitous ARPs.
     sleep(Duration::from_secs(6));
-    let [frames, bytes] = idle(&cluster);
-    println!("idle with {MANY} addresses: {frames} frames, {bytes} bytes/s; with one: {one:?}");
-    let first = owner(&cluster);
-    let plan = Plan::new(&cluster);
-    let off = plan.observe(&cluster, |it| Fault::NodeOff.begin(it, &first));
-    let outcome = off.unwrap().outcome();
-    assert!(outcome.gap.is_some_and(|gap| gap <= WORST), "{outcome:?}");
-    all_are(&others(&cluster, &first));
+    let [frames, bytes] = measure_idle_traffic(&cluster);
+    println!(
+        "idle with {VIP_COUNT} addresses: {frames} frames, {bytes} bytes/s; with one: {with_one_vip:?}"
+    );
+    let first = wait_for_stable_owner(&cluster);
+    let plan = TrialPlan::new(&cluster);
+    let off = plan.run_trial(&cluster, |cluster| Fault::NodeOff.inject(cluster, &first));
+    let outcome = off.unwrap().compute_metrics();
+    assert!(
+        outcome
+            .longest_gap_ms
+            .is_some_and(|gap| gap <= MAX_OUTAGE_MS),
+        "{outcome:?}"
+    );
+    wait_until_all_announced(&other_nodes(&cluster, &first));
 }

@@ -1,4 +1,4 @@
-//! What the network says about packets, and packets that it cuts.
+//! ICMP, path MTU discovery and IP fragments on the path between client and pod.
 
 use std::time::Duration;
 
@@ -6,86 +6,105 @@ use naru_lab::{Endpoint, Topology, UPLINK};
 
 use crate::{
     probe,
-    scene::{CLIENT_ADDRESS, NODE, Scene, VIP, assert_everyone},
+    scene::{CLIENT_ADDRESS, NODE, Scene, VIP, assert_same_pods},
 };
 
-/// Beyond any window, buffer or burst on the way.
-const BODY: usize = 2_000_000;
-/// The router of the test.
+/// A body size in bytes that exceeds every TCP window, buffer and burst on the path.
+const LARGE_BODY_SIZE: usize = 2_000_000;
+/// The node that acts as a router on the reply path to the client.
 const ROUTER: &str = "nuc03";
-/// Natively, and otherwise.
-const WAYS: [&[&str]; 2] = [&[], &["--attach", "generic"]];
+/// Agent arguments for native XDP and for generic XDP.
+const XDP_MODE_ARGS: [&[&str]; 2] = [&[], &["--attach", "generic"]];
 
-/// Links of MTU 1,280 behind the pods' nodes, which only these know of.
-fn narrow_at_pods(scene: &Scene) {
+/// Sets an MTU of 1,280 on each node's side of the pod links. The pods and the client do not know
+/// of it.
+fn lower_mtu_towards_pods(scene: &Scene) {
     for (index, pod) in scene.pods().iter().enumerate() {
         let lines = format!("link set veth{index} mtu 1280\nlink set cni0 mtu 1280\n");
-        scene.lab.node(&pod.node).ip(&lines).unwrap();
+        scene.lab.netns(&pod.node).run_ip_batch(&lines).unwrap();
     }
 }
 
-/// A link of MTU 1,280 before the client: replies go by a router that alone knows of it.
-fn narrow_at_client(scene: &Scene) {
-    let via = scene.lab.topology().address_of(ROUTER).unwrap();
+/// Routes replies to the client through a router whose route has an MTU of 1,280. Only that router
+/// knows the MTU.
+fn lower_mtu_towards_client(scene: &Scene) {
+    let via = scene.lab.topology().machine_address(ROUTER).unwrap();
     let route = format!("route add {CLIENT_ADDRESS}/32 dev {UPLINK}");
-    scene.node().ip(&format!("{route} via {via}")).unwrap();
+    scene
+        .node()
+        .run_ip_batch(&format!("{route} via {via}"))
+        .unwrap();
     let narrow = format!("{route} mtu 1280");
-    scene.lab.node(ROUTER).ip(&narrow).unwrap();
+    scene.lab.netns(ROUTER).run_ip_batch(&narrow).unwrap();
 }
 
-/// A large body to every pod and back.
-fn echoes(scene: &Scene) {
+/// Asserts that every pod echoes a large body intact.
+fn assert_all_pods_echo(scene: &Scene) {
     let streams = scene.pods().iter().map(|_| scene.connect());
-    assert_everyone(&probe::assert_echoes(streams, BODY), scene.pods());
+    assert_same_pods(
+        &probe::assert_echoes(streams, LARGE_BODY_SIZE),
+        scene.pods(),
+    );
 }
 
-/// The hooks do not matter here: generic XDP leaves the work to TC.
-fn seen(scene: &Scene, verdict: &str) -> u64 {
+/// Returns the number of packets with this verdict, summed over all hooks, because generic XDP
+/// leaves the work to TC.
+fn total_verdict_count(scene: &Scene, verdict: &str) -> u64 {
     let hooks = ["xdp", "tc-ingress", "tc-egress"].iter();
-    hooks.map(|hook| scene.verdict(hook, verdict)).sum()
+    hooks.map(|hook| scene.verdict_count(hook, verdict)).sum()
 }
 
 #[test]
-fn uploads_find_the_mtu_of_links_behind_the_pods() {
-    for args in WAYS {
-        // Each learns it anew from every pod's node: one pod a scene.
+fn path_mtu_discovery_works_for_uploads_when_pod_links_have_a_small_mtu() {
+    for args in XDP_MODE_ARGS {
+        // The client caches the path MTU for the VIP, so test each pod's node in a fresh scene.
         for node in [NODE, "nuc02"] {
-            let mut topology = Topology::nuc();
+            let mut topology = Topology::three_nodes_five_pods();
             topology.pods.retain(|pod| pod.node == node);
             topology.pods.truncate(1);
-            let scene = Scene::with(topology, args);
-            narrow_at_pods(&scene);
-            echoes(&scene);
-            assert!(seen(&scene, "error_reply") > 0, "{node} {args:?}");
+            let scene = Scene::with_topology(topology, args);
+            lower_mtu_towards_pods(&scene);
+            assert_all_pods_echo(&scene);
+            assert!(
+                total_verdict_count(&scene, "error_reply") > 0,
+                "{node} {args:?}"
+            );
         }
     }
 }
 
 #[test]
-fn datagrams_of_8_kb_come_in_fragments_and_downloads_find_the_mtu_of_a_link_before_the_client() {
-    for args in WAYS {
-        let scene = Scene::with(Topology::nuc(), args);
-        let client = scene.lab.node("client");
-        let patience = Duration::from_secs(3);
-        let ask = |port| probe::echo_datagram(client, port, probe::at(VIP, 80), 8_000, patience);
+fn fragmented_datagrams_are_delivered_and_path_mtu_discovery_works_for_downloads() {
+    for args in XDP_MODE_ARGS {
+        let scene = Scene::with_topology(Topology::three_nodes_five_pods(), args);
+        let client = scene.lab.netns("client");
+        let timeout = Duration::from_secs(3);
+        let ask =
+            |port| probe::echo_datagram(client, port, probe::socket_addr(VIP, 80), 8_000, timeout);
         let served: Vec<_> = (20_000..20_010).map(|port| ask(port).unwrap()).collect();
-        assert_everyone(&served, scene.pods());
+        assert_same_pods(&served, scene.pods());
 
-        narrow_at_client(&scene);
-        echoes(&scene);
-        assert!(seen(&scene, "error_local") > 0, "to a pod here {args:?}");
-        assert!(seen(&scene, "error_nat") > 0, "to a pod elsewhere {args:?}");
+        lower_mtu_towards_client(&scene);
+        assert_all_pods_echo(&scene);
+        assert!(
+            total_verdict_count(&scene, "to a local pod {args:?}") > 0,
+            "to a pod here {args:?}"
+        );
+        assert!(
+            total_verdict_count(&scene, "to a remote pod {args:?}") > 0,
+            "to a pod elsewhere {args:?}"
+        );
     }
 }
 
 #[test]
-fn the_address_answers_pings_while_it_is_served() {
+fn a_vip_answers_pings_only_while_it_has_endpoints() {
     let scene = Scene::new();
     let ping = || {
-        let client = scene.lab.node("client");
-        client.sh("ping -c1 -W1 192.168.56.11").is_ok()
+        let client = scene.lab.netns("client");
+        client.run_shell("ping -c1 -W1 192.168.56.11").is_ok()
     };
     assert!(ping());
     scene.set_endpoints::<Endpoint>([]);
-    assert!(!ping(), "nobody serves it");
+    assert!(!ping(), "a VIP without endpoints must not answer");
 }

@@ -1,4 +1,4 @@
-//! An uplink that goes away and comes back.
+//! Recovery after the uplink goes down, or is deleted and recreated.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -7,78 +7,85 @@ use serde_json::json;
 
 use crate::{
     probe,
-    scene::{NODE, Scene, VIP, assert_in_turn, wait},
+    scene::{NODE, Scene, VIP, assert_round_robin, wait_until},
 };
 
 impl Scene {
-    /// What an administrator's network scripts do when the uplink is there again.
+    /// Brings the uplink up and restores the routes to the pod networks, as a host's network
+    /// scripts would.
     fn configure_uplink(&self) {
         let mut lines = format!("link set {UPLINK} up\n");
         let nodes = self.lab.topology().nodes.iter();
-        for it in nodes.filter(|it| it.name != NODE) {
-            lines += &format!("route replace {} via {}\n", it.pod_net, it.address);
+        for peer in nodes.filter(|node| node.name != NODE) {
+            lines += &format!("route replace {} via {}\n", peer.pod_cidr, peer.address);
         }
-        self.node().ip(&lines).unwrap();
+        self.node().run_ip_batch(&lines).unwrap();
     }
 
-    /// Waits until every pod answers over TCP, then asks for the exact turns over UDP.
-    fn serves_again(&self, first_port: u16) {
-        let soon = Duration::from_millis(300);
+    /// Waits until every pod responds over TCP, then asserts exact round robin over UDP from ten
+    /// ports starting at `first_port`.
+    fn assert_service_recovers(&self, first_port: u16) {
+        let timeout = Duration::from_millis(300);
         let mut seen = BTreeSet::new();
-        wait("every pod answers again", || {
-            let client = self.lab.node("client");
-            let stream = probe::connect_within(client, 0, probe::at(VIP, 80), soon);
-            seen.extend(stream.and_then(|mut stream| probe::who(&mut stream)));
+        wait_until("every pod answers again", || {
+            let client = self.lab.netns("client");
+            let stream =
+                probe::connect_with_timeout(client, 0, probe::socket_addr(VIP, 80), timeout);
+            seen.extend(stream.and_then(|mut stream| probe::query_pod_name(&mut stream)));
             seen.len() == self.pods().len()
         });
-        let turns = self.ask_from(first_port..first_port + 10);
-        assert_in_turn(&turns, self.pods());
+        let responders = self.udp_responders(first_port..first_port + 10);
+        assert_round_robin(&responders, self.pods());
     }
 
-    fn is_answered(&self) -> bool {
+    fn is_answering_arp(&self) -> bool {
         self.status()["announced"][0]["state"] == "answering"
     }
 }
 
 #[test]
-fn an_interface_that_is_deleted_and_made_anew_is_attached_to_and_served_again() {
+fn a_deleted_and_recreated_uplink_is_reattached_and_serves_again() {
     let scene = Scene::new();
-    scene.serves_again(20_000);
+    scene.assert_service_recovers(20_000);
     let attached = || scene.status()["attachments"][0].clone();
     let index = attached()["ifindex"].clone();
     let missing = || scene.status()["missing_interfaces"].take();
 
-    // The other end of the cable goes along.
+    // This also deletes the veth peer.
     let delete = format!("link delete {UPLINK}");
-    scene.node().ip(&delete).unwrap();
-    wait("the agent misses it", || missing() == json!([UPLINK]));
+    scene.node().run_ip_batch(&delete).unwrap();
+    wait_until("the uplink is reported as missing", || {
+        missing() == json!([UPLINK])
+    });
     assert!(attached().is_null());
 
-    scene.lab.plug(NODE).unwrap();
+    scene.lab.create_uplink(NODE).unwrap();
     scene.configure_uplink();
-    wait("the agent is attached again", || {
+    wait_until("the agent is attached again", || {
         attached()["native"] == true
     });
     assert_ne!(attached()["ifindex"], index);
     assert_eq!(missing(), json!([]));
-    wait("the address is answered for", || scene.is_answered());
-    scene.serves_again(21_000);
-    let mac = scene.client().resolve(VIP.into()).unwrap();
-    assert_eq!(mac, scene.node().mac(UPLINK).unwrap());
+    wait_until("ARP for the VIP is answered", || scene.is_answering_arp());
+    scene.assert_service_recovers(21_000);
+    let mac = scene.client().resolve_mac(VIP.into()).unwrap();
+    assert_eq!(mac, scene.node().mac_address(UPLINK).unwrap());
 
-    // The next agent finds the same as this one.
+    // A restarted agent also works with the recreated interface.
     scene.agent.restart().unwrap();
-    scene.serves_again(22_000);
+    scene.assert_service_recovers(22_000);
 }
 
 #[test]
-fn a_link_that_goes_down_and_up_serves_again() {
+fn the_vip_is_served_again_after_the_uplink_goes_down_and_up() {
     let scene = Scene::new();
-    scene.serves_again(20_000);
+    scene.assert_service_recovers(20_000);
     let down = format!("link set {UPLINK} down");
-    scene.node().ip(&down).unwrap();
-    wait("the address is not answered for", || !scene.is_answered());
+    scene.node().run_ip_batch(&down).unwrap();
+    wait_until("ARP for the VIP is not answered", || {
+        !scene.is_answering_arp()
+    });
     scene.configure_uplink();
-    wait("the address is answered for", || scene.is_answered());
-    scene.serves_again(21_000);
+    wait_until("ARP for the VIP is answered", || scene.is_answering_arp());
+    scene.assert_service_recovers(21_000);
 }

@@ -1,9 +1,10 @@
-//! The tier `lan`: the real agent between real servers and real clients, judged from
-//! outside. Each test builds a LAN of its own (`naru_lab`), so they run side by side. Parts that
-//! need a network of their own are tested here, too: the lab, the announcer, the kernel's notices.
+//! The `lan` test tier: black-box tests of the real agent between real servers and clients. Each
+//! test builds its own LAN of network namespaces (`naru_lab`), so the tests run in parallel.
+//! Components that need a private network are tested here as well: the lab itself, the ARP/NDP
+//! announcer and netlink notifications.
 //!
-//! `NARU_BIN` and `NARU_LAB_BIN` name the programs; without them those beside the test
-//! program are used.
+//! `NARU_BIN` and `NARU_LAB_BIN` give the paths of the binaries under test. By default they are
+//! looked up next to the test binary.
 #![allow(
     clippy::expect_used,
     clippy::panic,

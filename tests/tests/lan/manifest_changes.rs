@@ -1,4 +1,4 @@
-//! Manifests that change: how soon that is in force, and what of those that are wrong.
+//! Changes to manifests: how quickly they are applied, and how invalid ones are handled.
 
 use std::{
     net::UdpSocket,
@@ -6,37 +6,37 @@ use std::{
     time::{Duration, Instant},
 };
 
-use naru_lab::Background;
+use naru_lab::BackgroundTask;
 use serde_json::json;
 
 use crate::{
     probe,
-    scene::{Scene, VIP, assert_everyone, assert_says, rows, services, wait},
+    scene::{Scene, VIP, assert_contains_all, assert_same_pods, json_rows, services, wait_until},
 };
 
 #[test]
-fn a_change_of_endpoints_is_in_force_within_50_ms_of_the_write() {
+fn an_endpoint_change_is_applied_within_50_ms_of_writing_the_manifest() {
     let scene = Scene::new();
     let service = &services()[1];
-    let pods = scene.by(true);
+    let pods = scene.pods_by_locality(true);
     scene.set_endpoints([&pods[0]]);
 
-    // Who answered last, and when the first answer of that pod came.
-    let first = (String::new(), Instant::now());
-    let answering = Background::run(scene.lab.node("client"), first, |shared| {
+    // The pod that responded last, and the time of its first response.
+    let initial = (String::new(), Instant::now());
+    let poller = BackgroundTask::spawn(scene.lab.netns("client"), initial, |shared| {
         let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
-        let pause = Some(Duration::from_millis(20));
-        socket.set_read_timeout(pause).unwrap();
-        socket.connect(probe::at(VIP, 80)).unwrap();
+        let read_timeout = Some(Duration::from_millis(20));
+        socket.set_read_timeout(read_timeout).unwrap();
+        socket.connect(probe::socket_addr(VIP, 80)).unwrap();
         let mut buffer = [0; 64];
-        while !shared.is_stopped() {
-            // One that is lost is one of many.
+        while !shared.is_stop_requested() {
+            // A lost datagram does not matter: the next one follows shortly.
             let answer = socket.send(b"who?").and_then(|_| socket.recv(&mut buffer));
             if let Ok(length) = answer {
                 let pod = String::from_utf8_lossy(&buffer[..length]).into_owned();
-                let mut now = shared.lock();
-                if now.0 != pod {
-                    *now = (pod, Instant::now());
+                let mut latest = shared.lock_results();
+                if latest.0 != pod {
+                    *latest = (pod, Instant::now());
                 }
             }
             sleep(Duration::from_millis(1));
@@ -47,13 +47,13 @@ fn a_change_of_endpoints_is_in_force_within_50_ms_of_the_write() {
     for round in 1..=20 {
         let pod = &pods[round % 2];
         let written = Instant::now();
-        scene.manifests.endpoints(service, [pod]).unwrap();
-        wait("the other pod answers", || answering.so_far().0 == pod.name);
-        times.push(answering.so_far().1 - written);
-        // Changes that come by themselves, and not as one burst.
+        scene.manifests.write_endpoints(service, [pod]).unwrap();
+        wait_until("the other pod answers", || poller.snapshot().0 == pod.name);
+        times.push(poller.snapshot().1 - written);
+        // Pause so that the agent sees separate changes rather than one burst.
         sleep(Duration::from_millis(30));
     }
-    answering.stop().unwrap();
+    poller.stop().unwrap();
     times.sort();
     println!("from the write to the first answer: {times:?}");
     let median = times[times.len() / 2];
@@ -61,60 +61,63 @@ fn a_change_of_endpoints_is_in_force_within_50_ms_of_the_write() {
 }
 
 #[test]
-fn an_object_with_a_mistake_stays_what_it_was_and_is_told_with_file_line_and_reason() {
+fn an_invalid_object_keeps_its_last_valid_state_and_is_reported_with_file_line_and_reason() {
     let scene = Scene::new();
     let source = || scene.status()["source"].take();
     assert_eq!(source()["current"], true);
-    let names = || scene.json("services")[0]["name"].clone();
+    let names = || scene.cli_json("services")[0]["name"].clone();
     let before = names();
 
-    // One bad change and one good one, which alone is taken over.
+    // Make one invalid and one valid change. Only the valid change is applied.
     let [tcp, udp] = services();
     let file = format!("{}.yaml", tcp.name);
-    let wrong = tcp.yaml().replace("port: 80\n", "port: 800000\n");
+    let wrong = tcp.to_yaml().replace("port: 80\n", "port: 800000\n");
     let wrong = format!("# As in the tutorial.\n---\n{wrong}");
-    scene.manifests.write(&file, &wrong).unwrap();
-    wait("the manifest is refused", || source()["current"] == false);
-    scene.manifests.endpoints(&udp, &scene.pods()[..1]).unwrap();
+    scene.manifests.write_file(&file, &wrong).unwrap();
+    wait_until("the manifest is refused", || source()["current"] == false);
+    scene
+        .manifests
+        .write_endpoints(&udp, &scene.pods()[..1])
+        .unwrap();
     let problems = source()["problems"].take();
-    let [problem] = rows(&problems) else {
+    let [problem] = json_rows(&problems) else {
         panic!("not one problem: {problems}");
     };
     let problem = problem.as_str().unwrap();
-    assert_says(problem, &[&format!("{file}:3: "), "nest-server", "800000"]);
-    assert_says(&scene.says("status"), &["REFUSED", problem]);
-    assert_says(&scene.agent.log(), &[problem]);
+    assert_contains_all(problem, &[&format!("{file}:3: "), "nest-server", "800000"]);
+    assert_contains_all(&scene.cli_text("status"), &["REFUSED", problem]);
+    assert_contains_all(&scene.agent.read_log(), &[problem]);
 
-    // Where it is not even YAML, the place itself is told.
-    let broken = tcp.yaml().replace("  ports:\n", "  ports: [\n");
-    scene.manifests.write(&file, &broken).unwrap();
-    wait("the other problem is told", || {
+    // For a YAML syntax error, the line of the error is reported instead of the start of the
+    // object.
+    let broken = tcp.to_yaml().replace("  ports:\n", "  ports: [\n");
+    scene.manifests.write_file(&file, &broken).unwrap();
+    wait_until("the syntax error is reported", || {
         let problems = source()["problems"].to_string();
         (12..=15).any(|line| problems.contains(&format!("{file}:{line}")))
     });
 
     assert_eq!(names(), before);
-    let all = scene.pods().len() + 1;
-    wait(
-        "the endpoints of the other service are the new ones",
-        || rows(&scene.json("backends")).len() == all,
-    );
-    let is_served = || {
-        assert_everyone(&scene.ask_from(20_000..20_005), &scene.pods()[..1]);
-        scene.answers(10);
+    let backend_count = scene.pods().len() + 1;
+    wait_until("the other Service has its new endpoints", || {
+        json_rows(&scene.cli_json("backends")).len() == backend_count
+    });
+    let assert_served = || {
+        assert_same_pods(&scene.udp_responders(20_000..20_005), &scene.pods()[..1]);
+        scene.count_responses(10);
     };
-    is_served();
+    assert_served();
 
-    // An agent that is started now keeps what is in force.
+    // An agent that starts with an invalid manifest leaves the datapath as it is.
     scene.agent.kill().unwrap();
     scene.agent.restart().unwrap();
     assert_eq!(source()["current"], false);
-    is_served();
+    assert_served();
 
-    scene.manifests.service(&tcp).unwrap();
-    wait("the mended manifest is in force", || {
+    scene.manifests.write_service(&tcp).unwrap();
+    wait_until("the corrected manifest is applied", || {
         source()["current"] == true
     });
     assert_eq!(source()["problems"], json!([]));
-    assert_everyone(&scene.ask_from(22_000..22_003), &scene.pods()[..1]);
+    assert_same_pods(&scene.udp_responders(22_000..22_003), &scene.pods()[..1]);
 }

@@ -1,4 +1,5 @@
-//! The kernel's links, addresses, routes and notices, in a namespace of the test.
+//! Netlink queries and notifications for links, addresses and routes, tested in a private network
+//! namespace.
 
 use std::{
     collections::BTreeSet,
@@ -7,19 +8,20 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lb_node::net::{Changes, Network, RouteKind, Routes, is_local_endpoint};
-use naru_tests::{Netns, cable};
+use lb_node::net::{NetlinkClient, NetworkChanges, RouteCache, RouteKind, is_local_endpoint};
+use naru_tests::{Netns, connect_with_veth};
 use tokio::time::timeout;
 
-fn ip(text: &str) -> IpAddr {
+fn parse_ip(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
-/// A node with an uplink `eth0` and a "pod" behind `pod0`.
-fn node() -> (Netns, Netns) {
+/// Creates a node with an uplink `eth0` and a pod interface `pod0`. Returns the node's namespace
+/// and the namespace of the veth peers.
+fn create_node() -> (Netns, Netns) {
     let (node, peer) = (Netns::new("node"), Netns::new("peer"));
-    cable(&node, "eth0", &peer, "lan0");
-    cable(&node, "pod0", &peer, "pod1");
+    connect_with_veth(&node, "eth0", &peer, "lan0");
+    connect_with_veth(&node, "pod0", &peer, "pod1");
     node.ip("addr add 192.0.2.1/24 dev eth0");
     node.ip("addr add 192.0.2.7/24 dev eth0");
     node.ip("addr add 2001:db8::1/64 dev eth0 nodad");
@@ -28,12 +30,13 @@ fn node() -> (Netns, Netns) {
 }
 
 #[test]
-fn a_snapshot_shows_links_and_addresses() {
-    let (node, _peer) = node();
-    let snapshot = node.block_on(|| async { Network::open().unwrap().snapshot().await.unwrap() });
+fn a_network_snapshot_lists_links_and_addresses() {
+    let (node, _peer) = create_node();
+    let snapshot =
+        node.block_on(|| async { NetlinkClient::open().unwrap().snapshot().await.unwrap() });
 
     let eth0 = snapshot.link_named("eth0").unwrap();
-    assert!(eth0.up && eth0.carrier && eth0.broadcast && eth0.mac.unwrap().is_station());
+    assert!(eth0.up && eth0.carrier && eth0.broadcast && eth0.mac.unwrap().is_unicast());
     assert!(!eth0.loopback && !eth0.noarp && eth0.master.is_none());
     assert_eq!(eth0.mtu, 1500);
     assert!(snapshot.link_named("lo").unwrap().loopback);
@@ -44,26 +47,30 @@ fn a_snapshot_shows_links_and_addresses() {
 
     let hosts = snapshot.host_addresses();
     for addr in ["127.0.0.1", "::1", "192.0.2.1", "192.0.2.7", "10.244.1.1"] {
-        assert!(hosts.contains(&ip(addr)), "{addr} is not in {hosts:?}");
+        assert!(
+            hosts.contains(&parse_ip(addr)),
+            "{addr} is not in {hosts:?}"
+        );
     }
     assert_eq!(
-        snapshot.first_global(eth0.index, false),
-        Some(ip("192.0.2.1")),
-        "the second address of the network is a secondary one"
+        snapshot.preferred_source_address(eth0.index, false),
+        Some(parse_ip("192.0.2.1")),
+        "the second address in the subnet is secondary"
     );
     assert_eq!(
-        snapshot.first_global(eth0.index, true),
-        Some(ip("2001:db8::1")),
+        snapshot.preferred_source_address(eth0.index, true),
+        Some(parse_ip("2001:db8::1")),
         "not the link-local one"
     );
 }
 
 #[test]
-fn a_port_of_a_bridge_names_its_master() {
-    let (node, _peer) = node();
+fn a_bridge_port_reports_its_master() {
+    let (node, _peer) = create_node();
     node.ip("link add br0 type bridge");
     node.ip("link set eth0 master br0");
-    let snapshot = node.block_on(|| async { Network::open().unwrap().snapshot().await.unwrap() });
+    let snapshot =
+        node.block_on(|| async { NetlinkClient::open().unwrap().snapshot().await.unwrap() });
     assert_eq!(
         snapshot.link_named("eth0").unwrap().master,
         Some(snapshot.link_named("br0").unwrap().index)
@@ -71,8 +78,8 @@ fn a_port_of_a_bridge_names_its_master() {
 }
 
 #[test]
-fn routes_tell_where_an_endpoint_is() {
-    let (node, _peer) = node();
+fn route_lookups_classify_endpoints_as_local_remote_or_unreachable() {
+    let (node, _peer) = create_node();
     node.ip("route add 10.244.2.0/24 via 192.0.2.2");
     node.ip("route add 10.244.3.0/24 via inet6 fe80::9 dev eth0");
     node.ip("route add unreachable 10.1.0.0/24");
@@ -81,31 +88,41 @@ fn routes_tell_where_an_endpoint_is() {
     node.ip("-6 route add 2001:db8:2::/64 via 2001:db8::2");
     node.ip("-6 route add unreachable 2001:db8:3::/64");
     node.block_on(|| async {
-        let net = Network::open().unwrap();
+        let net = NetlinkClient::open().unwrap();
         let snapshot = net.snapshot().await.unwrap();
         let index = |name| snapshot.link_named(name).unwrap().index;
         let (eth0, pod0) = (index("eth0"), index("pod0"));
 
-        let own = net.route_to(ip("192.0.2.1")).await.unwrap();
+        let own = net.route_to(parse_ip("192.0.2.1")).await.unwrap();
         assert_eq!(own.kind, RouteKind::Local);
-        let pod = net.route_to(ip("10.244.1.9")).await.unwrap();
+        let pod = net.route_to(parse_ip("10.244.1.9")).await.unwrap();
         assert_eq!(
-            (pod.kind, pod.egress, pod.gateway, pod.preferred_source),
-            (RouteKind::Unicast, Some(pod0), None, Some(ip("10.244.1.1")))
+            (
+                pod.kind,
+                pod.egress_ifindex,
+                pod.gateway,
+                pod.preferred_source
+            ),
+            (
+                RouteKind::Unicast,
+                Some(pod0),
+                None,
+                Some(parse_ip("10.244.1.1"))
+            )
         );
-        let remote = net.route_to(ip("10.244.2.9")).await.unwrap();
+        let remote = net.route_to(parse_ip("10.244.2.9")).await.unwrap();
         assert_eq!(
-            (remote.egress, remote.gateway),
-            (Some(eth0), Some(ip("192.0.2.2")))
+            (remote.egress_ifindex, remote.gateway),
+            (Some(eth0), Some(parse_ip("192.0.2.2")))
         );
-        let by_v6 = net.route_to(ip("10.244.3.9")).await.unwrap();
-        assert_eq!(by_v6.gateway, Some(ip("fe80::9")));
-        let remote = net.route_to(ip("2001:db8:2::9")).await.unwrap();
+        let by_v6 = net.route_to(parse_ip("10.244.3.9")).await.unwrap();
+        assert_eq!(by_v6.gateway, Some(parse_ip("fe80::9")));
+        let remote = net.route_to(parse_ip("2001:db8:2::9")).await.unwrap();
         assert_eq!(
-            (remote.egress, remote.gateway),
-            (Some(eth0), Some(ip("2001:db8::2")))
+            (remote.egress_ifindex, remote.gateway),
+            (Some(eth0), Some(parse_ip("2001:db8::2")))
         );
-        for nowhere in [
+        for unreachable in [
             "10.1.0.1",
             "10.2.0.1",
             "10.3.0.1",
@@ -113,8 +130,8 @@ fn routes_tell_where_an_endpoint_is() {
             "2001:db8:3::1",
             "2001:db8:9::1",
         ] {
-            let route = net.route_to(ip(nowhere)).await.unwrap();
-            assert_eq!(route.kind, RouteKind::Unreachable, "{nowhere}");
+            let route = net.route_to(parse_ip(unreachable)).await.unwrap();
+            assert_eq!(route.kind, RouteKind::Unreachable, "{unreachable}");
         }
 
         let endpoints = [
@@ -124,39 +141,42 @@ fn routes_tell_where_an_endpoint_is() {
             "10.244.2.9",
             "10.1.0.1",
         ];
-        let mut routes = Routes::default();
-        let all = BTreeSet::from(endpoints.map(ip));
-        routes.look_up(&net, all.clone()).await.unwrap();
-        let local = |routes: &Routes| -> BTreeSet<IpAddr> {
+        let mut routes = RouteCache::default();
+        let all = BTreeSet::from(endpoints.map(parse_ip));
+        routes.sync_addresses(&net, all.clone()).await.unwrap();
+        let local = |routes: &RouteCache| -> BTreeSet<IpAddr> {
             let attached = BTreeSet::from([eth0]);
             let local = routes
                 .iter()
-                .filter(|(_, it)| is_local_endpoint(it, &attached));
+                .filter(|(_, route)| is_local_endpoint(route, &attached));
             local.map(|(ip, _)| ip).collect()
         };
         assert_eq!(
             local(&routes),
-            BTreeSet::from([ip("192.0.2.1"), ip("10.244.1.9")]),
+            BTreeSet::from([parse_ip("192.0.2.1"), parse_ip("10.244.1.9")]),
             "the host itself and the pod"
         );
 
         node.ip("route add 10.244.2.9/32 dev pod0");
-        routes.look_up(&net, all.clone()).await.unwrap();
-        assert!(!local(&routes).contains(&ip("10.244.2.9")), "asked again");
-        routes = Routes::default();
-        routes.look_up(&net, all).await.unwrap();
-        assert!(local(&routes).contains(&ip("10.244.2.9")));
-        routes.look_up(&net, BTreeSet::new()).await.unwrap();
-        assert_eq!(routes.iter().count(), 0, "nobody asks for them any more");
+        routes.sync_addresses(&net, all.clone()).await.unwrap();
+        assert!(
+            !local(&routes).contains(&parse_ip("the cached route must be reused")),
+            "asked again"
+        );
+        routes = RouteCache::default();
+        routes.sync_addresses(&net, all).await.unwrap();
+        assert!(local(&routes).contains(&parse_ip("10.244.2.9")));
+        routes.sync_addresses(&net, BTreeSet::new()).await.unwrap();
+        assert_eq!(routes.iter().count(), 0, "unused routes must be evicted");
     });
 }
 
 #[test]
-fn changes_are_noticed_soon_and_gathered() {
-    let (node, _peer) = node();
+fn netlink_changes_are_delivered_promptly_and_coalesced() {
+    let (node, _peer) = create_node();
     node.block_on(|| async {
-        let net = Network::open().unwrap();
-        let mut events = net.events().unwrap();
+        let net = NetlinkClient::open().unwrap();
+        let mut events = net.subscribe().unwrap();
         let quiet = timeout(Duration::from_millis(200), events.next()).await;
         assert!(quiet.is_err(), "nothing happened, yet {quiet:?}");
 
@@ -170,38 +190,39 @@ fn changes_are_noticed_soon_and_gathered() {
         let changes = events.next().await.unwrap();
         assert_eq!(
             changes,
-            Changes {
+            NetworkChanges {
                 routes: true,
-                ..Changes::default()
+                ..NetworkChanges::default()
             }
         );
 
-        // Routes may name what a daemon changes behind them.
+        // A routing daemon can change a nexthop object that routes refer to, so that counts as a
+        // route change.
         node.ip("nexthop add id 7 dev eth0");
         let changes = events.next().await.unwrap();
         assert!(changes.routes, "{changes:?}");
 
-        // A link that goes takes its addresses and routes along; all of that is one
-        // or two notices.
+        // Taking a link down also removes its addresses and routes. All of that is coalesced into a
+        // few notifications.
         node.ip("link set eth0 down");
-        let mut seen = Changes::default();
-        let mut notices = 0;
+        let mut seen = NetworkChanges::default();
+        let mut notifications = 0;
         while let Ok(changes) = timeout(Duration::from_millis(300), events.next()).await {
             seen |= changes.unwrap();
-            notices += 1;
+            notifications += 1;
         }
-        assert_eq!(seen, Changes::ALL);
-        assert!(notices <= 3, "{notices} notices");
+        assert_eq!(seen, NetworkChanges::ALL);
+        assert!(notifications <= 3, "{notifications} notifications");
     });
 }
 
 #[test]
-fn a_notice_survives_a_dropped_wait() {
-    let (node, _peer) = node();
+fn a_netlink_notification_is_not_lost_when_the_waiting_future_is_cancelled() {
+    let (node, _peer) = create_node();
     node.block_on(|| async {
-        let mut events = Network::open().unwrap().events().unwrap();
+        let mut events = NetlinkClient::open().unwrap().subscribe().unwrap();
         node.ip("addr add 192.0.2.8/24 dev eth0");
-        // Long enough to read the messages, too short to hand out the notice.
+        // Long enough to read the netlink messages, but shorter than the coalescing delay.
         let early = timeout(Duration::from_millis(5), events.next()).await;
         assert!(early.is_err());
         let changes = timeout(Duration::from_secs(1), events.next()).await;
@@ -210,11 +231,11 @@ fn a_notice_survives_a_dropped_wait() {
 }
 
 #[test]
-fn lost_notices_mean_that_anything_changed() {
-    let (node, _peer) = node();
+fn a_netlink_buffer_overflow_is_reported_as_a_change_of_everything() {
+    let (node, _peer) = create_node();
     node.block_on(|| async {
-        let mut events = Network::open().unwrap().events().unwrap();
-        // Far more than the socket's buffer holds, while nobody reads.
+        let mut events = NetlinkClient::open().unwrap().subscribe().unwrap();
+        // Generate far more notifications than the socket buffer holds, without reading them.
         let mut batch = String::new();
         for i in 0..4000 {
             let (high, low) = (i / 256, i % 256);
@@ -225,27 +246,30 @@ fn lost_notices_mean_that_anything_changed() {
         node.ip(&format!("-batch {}", file.display()));
         std::fs::remove_file(&file).unwrap();
 
-        assert_eq!(events.next().await.unwrap(), Changes::ALL);
+        assert_eq!(events.next().await.unwrap(), NetworkChanges::ALL);
         while timeout(Duration::from_millis(200), events.next())
             .await
             .is_ok()
         {}
         node.ip("addr add 192.0.2.8/24 dev eth0");
-        assert!(events.next().await.unwrap().addresses, "it goes on after");
+        assert!(
+            events.next().await.unwrap().addresses,
+            "notifications must resume after the overflow"
+        );
     });
 }
 
 #[test]
-fn questions_of_several_tasks_at_once_are_all_answered() {
-    let (node, _peer) = node();
+fn concurrent_netlink_queries_from_several_tasks_all_succeed() {
+    let (node, _peer) = create_node();
     node.block_on(|| async {
-        let net = Network::open().unwrap();
-        let ask = |net: Network| async move {
+        let net = NetlinkClient::open().unwrap();
+        let query = |net: NetlinkClient| async move {
             for _ in 0..200 {
                 net.snapshot().await.unwrap();
                 net.links().await.unwrap();
             }
         };
-        tokio::join!(ask(net.clone()), ask(net.clone()), ask(net));
+        tokio::join!(query(net.clone()), query(net.clone()), query(net));
     });
 }

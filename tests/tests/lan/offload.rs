@@ -1,4 +1,4 @@
-//! Packets past the network stack, to and from pods of the agent's node.
+//! Host bypass: packets to and from local pods skip the node's network stack.
 
 use std::{
     net::TcpStream,
@@ -9,11 +9,11 @@ use naru_lab::NetNs;
 
 use crate::{
     probe,
-    scene::{Scene, class_room, wait},
+    scene::{Scene, topology_with_pods, wait_until},
 };
 
-/// What many hosts have: connections are tracked, and what fits none is dropped. Beside it, what the
-/// stack forwards to pods and from them is counted.
+/// A typical host firewall that drops packets with conntrack state `invalid`. It also counts the
+/// packets that the stack forwards to and from pods.
 const FIREWALL: &str = "\
 add table ip watch
 add chain ip watch forward { type filter hook forward priority 0; }
@@ -22,77 +22,87 @@ add rule ip watch forward ip daddr 10.244.0.0/16 counter
 add rule ip watch forward ip saddr 10.244.0.0/16 counter
 ";
 
-/// Packets that the stack has forwarded to pods and from them.
-fn forwarded(node: &NetNs) -> [u64; 2] {
+/// Returns the number of packets that the stack has forwarded, as `[to pods, from pods]`.
+fn forwarded_packet_counts(node: &NetNs) -> [u64; 2] {
     let chain = node.run("nft", &["list", "chain", "ip", "watch", "forward"]);
     let chain = chain.unwrap();
     let counts = chain.split("counter packets ").skip(1);
-    let counts = counts.map(|it| it.split(' ').next().unwrap().parse().unwrap());
+    let counts = counts.map(|text| text.split(' ').next().unwrap().parse().unwrap());
     counts.collect::<Vec<u64>>().try_into().unwrap()
 }
 
-/// So many requests over one connection, and how many packets of them the stack has forwarded.
-fn through_stack(scene: &Scene, stream: &mut TcpStream, requests: u64) -> [u64; 2] {
-    let [to, from] = forwarded(scene.node());
+/// Sends `requests` requests on one connection. Returns how many packets the stack forwarded
+/// meanwhile, as `[to pods, from pods]`.
+fn count_packets_through_stack(scene: &Scene, stream: &mut TcpStream, requests: u64) -> [u64; 2] {
+    let [to, from] = forwarded_packet_counts(scene.node());
     for _ in 0..requests {
-        probe::who(stream).unwrap();
+        probe::query_pod_name(stream).unwrap();
     }
-    let [to_now, from_now] = forwarded(scene.node());
+    let [to_now, from_now] = forwarded_packet_counts(scene.node());
     [to_now - to, from_now - from]
 }
 
 #[test]
-fn a_busy_connection_goes_past_the_stack_while_the_firewall_lets_it_through() {
-    goes_past("native");
+fn a_busy_connection_bypasses_the_stack_while_the_firewall_allows_it_with_native_xdp() {
+    assert_bypasses_stack("native");
 }
 
 #[test]
-fn so_does_one_where_the_driver_has_no_xdp() {
-    goes_past("generic");
+fn a_busy_connection_bypasses_the_stack_while_the_firewall_allows_it_with_generic_xdp() {
+    assert_bypasses_stack("generic");
 }
 
-fn goes_past(attach: &str) {
+fn assert_bypasses_stack(attach: &str) {
     const REQUESTS: u64 = 1_000;
-    let mut scene = Scene::with(class_room(1), &["--attach", attach]);
-    scene.node().feed("nft", &["-f", "-"], FIREWALL).unwrap();
+    let mut scene = Scene::with_topology(topology_with_pods(1), &["--attach", attach]);
+    scene
+        .node()
+        .run_with_stdin("nft", &["-f", "-"], FIREWALL)
+        .unwrap();
     let mut stream = scene.connect();
-    let few = |counts: [u64; 2]| counts.iter().all(|it| *it < REQUESTS / 10);
-    wait("most packets go past the stack", || {
-        few(through_stack(&scene, &mut stream, REQUESTS))
+    let few = |counts: [u64; 2]| counts.iter().all(|count| *count < REQUESTS / 10);
+    wait_until("most packets bypass the stack", || {
+        few(count_packets_through_stack(&scene, &mut stream, REQUESTS))
     });
-    // Far more than a window goes by while nobody tracks it, again and again.
+    // Repeatedly send far more than a TCP window past conntrack, which must not then mark the
+    // connection as invalid.
     let began = Instant::now();
     let body = vec![b'.'; 1 << 20];
     while began.elapsed() < Duration::from_secs(3) {
-        assert!(probe::echo(&mut stream, &body).unwrap().body == body);
+        assert!(probe::post_echo(&mut stream, &body).unwrap().body == body);
     }
 
-    scene.upgrade(&["--attach", attach, "--local-path", "stack"]);
-    let [to, from] = through_stack(&scene, &mut stream, REQUESTS);
+    scene.restart_agent_with(&["--attach", attach, "--local-path", "stack"]);
+    let [to, from] = count_packets_through_stack(&scene, &mut stream, REQUESTS);
     assert!(to >= REQUESTS && from >= REQUESTS, "{to} and {from}");
-    scene.upgrade(&["--attach", attach]);
-    wait("they do again", || {
-        few(through_stack(&scene, &mut stream, REQUESTS))
+    scene.restart_agent_with(&["--attach", attach]);
+    wait_until("most packets bypass the stack again", || {
+        few(count_packets_through_stack(&scene, &mut stream, REQUESTS))
     });
 
     let drop = "insert rule ip watch forward ip daddr 10.244.0.0/16 drop";
-    scene.node().feed("nft", &["-f", "-"], drop).unwrap();
-    wait("the firewall has its way", || {
-        probe::who(&mut stream).is_err()
+    scene
+        .node()
+        .run_with_stdin("nft", &["-f", "-"], drop)
+        .unwrap();
+    wait_until("the drop rule takes effect", || {
+        probe::query_pod_name(&mut stream).is_err()
     });
 }
 
 #[test]
-fn all_packets_go_through_the_stack_where_others_look_at_them() {
-    let mut scene = Scene::with(class_room(1), &[]);
+fn host_bypass_is_disabled_for_a_pod_with_foreign_tc_filters_unless_forced() {
+    let mut scene = Scene::with_topology(topology_with_pods(1), &[]);
     let pods = |scene: &Scene| scene.status()["pods"].as_object().unwrap().clone();
-    let (cable, reason) = pods(&scene).into_iter().next().unwrap();
+    let (veth, reason) = pods(&scene).into_iter().next().unwrap();
     assert!(reason.is_null(), "{reason}");
-    let filters = ["qdisc", "add", "dev", &cable, "clsact"];
+    let filters = ["qdisc", "add", "dev", &veth, "clsact"];
     scene.node().run("tc", &filters).unwrap();
-    wait("the filters are noticed", || {
-        pods(&scene)[&cable] == "filters of TC are there"
+    wait_until("the TC filters are detected", || {
+        pods(&scene)[&veth] == "filters of TC are there"
     });
-    scene.upgrade(&["--local-path", "direct"]);
-    wait("they are passed over", || pods(&scene)[&cable].is_null());
+    scene.restart_agent_with(&["--local-path", "direct"]);
+    wait_until("the TC filters are ignored", || {
+        pods(&scene)[&veth].is_null()
+    });
 }

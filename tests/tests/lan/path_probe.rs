@@ -1,18 +1,24 @@
-//! Clients' packets that get lost beside the program, which only a packet like theirs can tell.
+//! Client packets that the host drops or misroutes outside the BPF program. Only a path probe,
+//! which takes the same path, can detect this.
 
 use std::time::Duration;
 
 use naru_lab::{Cluster, NetNs, Topology};
 
 use crate::{
-    failover::owner,
-    scene::{Scene, URL, VIP, class_room, cluster_options, rows, text, wait, wait_for},
+    failover::wait_for_stable_owner,
+    scene::{
+        Scene, URL, VIP, cluster_options, json_rows, string_field, topology_with_pods, wait_until,
+        wait_with_timeout,
+    },
 };
 
-/// Two trips, and some to other backends between them.
-const NOTICED: Duration = Duration::from_secs(40);
+/// Time allowed for detection: two path probes, plus probes to other backends in between.
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// What forwarded packets meet on many hosts, and what Docker puts before its containers.
+/// Two nftables rule sets that drop client packets, each with the text that the status must report:
+/// a forward chain with policy drop, as on many hosts, and a raw rule like the one that Docker
+/// installs for its containers.
 const FIREWALLS: [(&str, &str); 2] = [
     (
         "add chain ip firewall drops { type filter hook forward priority 0; policy drop; }",
@@ -25,54 +31,60 @@ const FIREWALLS: [(&str, &str); 2] = [
     ),
 ];
 
-fn put_up(node: &NetNs, firewall: &str) {
+fn install_firewall(node: &NetNs, firewall: &str) {
     let rules = format!("add table ip firewall\n{firewall}\n");
-    node.feed("nft", &["-f", "-"], &rules).unwrap();
+    node.run_with_stdin("nft", &["-f", "-"], &rules).unwrap();
 }
 
-fn take_down(node: &NetNs) {
+fn remove_firewall(node: &NetNs) {
     node.run("nft", &["delete", "table", "ip", "firewall"])
         .unwrap();
 }
 
-/// What the status says of the address, if clients get no answer there.
-fn trouble(scene: &Scene) -> Option<String> {
+/// Returns the problem that `naru status` reports for the VIP, if any.
+fn vip_problem(scene: &Scene) -> Option<String> {
     let status = scene.status();
-    let mut troubles = rows(&status["troubles"]).iter();
-    let of_vip = troubles.find(|it| it["subject"] == VIP.to_string())?;
-    Some(text(of_vip, "text").to_owned())
+    let mut problems = json_rows(&status["troubles"]).iter();
+    let problem = problems.find(|row| row["subject"] == VIP.to_string())?;
+    Some(string_field(problem, "text").to_owned())
 }
 
 #[test]
-fn a_firewall_that_drops_clients_packets_to_a_pod_is_told_of_until_it_lets_them_through() {
-    let scene = Scene::with(class_room(1), &[]);
+fn a_firewall_that_drops_client_packets_to_a_pod_is_reported_until_it_is_removed() {
+    let scene = Scene::with_topology(topology_with_pods(1), &[]);
     assert!(scene.client().get(URL).is_ok());
-    for (firewall, by) in FIREWALLS {
-        put_up(scene.node(), firewall);
-        wait_for(NOTICED, "the firewall is told of", || {
-            trouble(&scene).is_some()
+    for (firewall, culprit) in FIREWALLS {
+        install_firewall(scene.node(), firewall);
+        wait_with_timeout(DETECTION_TIMEOUT, "the firewall is reported", || {
+            vip_problem(&scene).is_some()
         });
-        let said = trouble(&scene).unwrap();
+        let problem = vip_problem(&scene).unwrap();
         let drops = "this host drops their packets to it, by the ";
-        assert!(said.contains(drops) && said.contains(by), "{said}");
-        assert!(said.contains("from backend 10.244.1.2:3000"), "{said}");
+        assert!(
+            problem.contains(drops) && problem.contains(culprit),
+            "{problem}"
+        );
+        assert!(
+            problem.contains("from backend 10.244.1.2:3000"),
+            "{problem}"
+        );
         assert!(
             scene
-                .says("explain 192.168.56.1:40000 192.168.56.11:80")
-                .contains(&said)
+                .cli_text("explain 192.168.56.1:40000 192.168.56.11:80")
+                .contains(&problem)
         );
-        // Nobody else could have it.
-        assert_eq!(scene.announced(), [VIP.to_string()]);
-        take_down(scene.node());
-        wait_for(NOTICED, "clients are served again", || {
-            trouble(&scene).is_none()
+        // The VIP stays announced, because no other node could take it.
+        assert_eq!(scene.announced_vips(), [VIP.to_string()]);
+        remove_firewall(scene.node());
+        wait_with_timeout(DETECTION_TIMEOUT, "clients are served again", || {
+            vip_problem(&scene).is_none()
         });
     }
 }
 
 #[test]
-fn an_address_whose_answers_leave_by_another_interface_is_not_announced() {
-    let scene = Scene::with(class_room(1), &[]);
+fn a_vip_whose_replies_leave_through_the_wrong_interface_is_not_announced() {
+    let scene = Scene::with_topology(topology_with_pods(1), &[]);
     assert!(scene.client().get(URL).is_ok());
     let lines = "link add other type veth peer name far\n\
          link set far up\n\
@@ -80,39 +92,52 @@ fn an_address_whose_answers_leave_by_another_interface_is_not_announced() {
          neighbour add 192.0.2.1 dev other lladdr 02:00:00:00:00:09\n\
          route add default via 192.0.2.1 dev other onlink table 100\n\
          rule add iif cni0 lookup 100\n";
-    scene.node().ip(lines).unwrap();
-    wait_for(NOTICED, "the way back is told of", || {
-        trouble(&scene).is_some_and(|it| it.contains("leave by interface other"))
-    });
-    wait("nobody has it", || scene.announced().is_empty());
+    scene.node().run_ip_batch(lines).unwrap();
+    wait_with_timeout(
+        DETECTION_TIMEOUT,
+        "the wrong reply path is reported",
+        || vip_problem(&scene).is_some_and(|problem| problem.contains("leave by interface other")),
+    );
+    wait_until("the VIP is withdrawn", || scene.announced_vips().is_empty());
     assert!(
         scene
-            .says("owner 192.168.56.11")
+            .cli_text("owner 192.168.56.11")
             .contains("leave by interface other")
     );
-    scene.node().ip("rule del iif cni0 lookup 100\n").unwrap();
-    wait_for(NOTICED, "clients are served again", || {
+    scene
+        .node()
+        .run_ip_batch("rule del iif cni0 lookup 100\n")
+        .unwrap();
+    wait_with_timeout(DETECTION_TIMEOUT, "clients are served again", || {
         scene.client().get(URL).is_ok()
     });
 }
 
 #[test]
-fn an_address_goes_to_a_node_where_no_firewall_drops_what_clients_send() {
-    let cluster = Cluster::start(Topology::nuc(), &cluster_options()).unwrap();
-    let first = owner(&cluster);
+fn a_vip_moves_away_from_a_node_whose_firewall_drops_client_packets() {
+    let cluster = Cluster::start(Topology::three_nodes_five_pods(), &cluster_options()).unwrap();
+    let first = wait_for_stable_owner(&cluster);
     let lab = cluster.lab();
-    put_up(lab.node(&first), FIREWALLS[0].0);
-    wait_for(NOTICED, "another node has it", || {
-        cluster.owners(VIP).unwrap().iter().all(|it| *it != first)
+    install_firewall(lab.netns(&first), FIREWALLS[0].0);
+    wait_with_timeout(DETECTION_TIMEOUT, "the VIP has left the node", || {
+        cluster
+            .probe_arp_responders(VIP)
+            .unwrap()
+            .iter()
+            .all(|node| *node != first)
     });
-    let second = owner(&cluster);
+    let second = wait_for_stable_owner(&cluster);
     assert_ne!(second, first);
-    // Where all have their doubts, the address is better announced than not.
-    let nodes = lab.topology().nodes.iter().filter(|it| it.name != first);
+    // If the path probe fails on every node, one of them must still announce the VIP.
+    let nodes = lab
+        .topology()
+        .nodes
+        .iter()
+        .filter(|node| node.name != first);
     for node in nodes {
-        put_up(lab.node(&node.name), FIREWALLS[0].0);
+        install_firewall(lab.netns(&node.name), FIREWALLS[0].0);
     }
-    wait("somebody has it", || {
-        cluster.owners(VIP).unwrap().len() == 1
+    wait_until("one node announces the VIP", || {
+        cluster.probe_arp_responders(VIP).unwrap().len() == 1
     });
 }

@@ -1,5 +1,5 @@
-//! Addresses out of pools: the walkthroughs with MetalLB's ConfigMap and with its custom
-//! resources, from the manifest to the answer of a pod.
+//! Address allocation from pools, configured by MetalLB's ConfigMap or by its custom resources,
+//! tested from the manifest to a pod's response.
 
 use std::{
     fs::{self, File},
@@ -7,12 +7,16 @@ use std::{
 };
 
 use naru_lab::ServiceSpec;
-use naru_tests::CONFIG_MAP;
+use naru_tests::METALLB_CONFIG_MAP;
 use serde_json::json;
 
-use crate::scene::{NODE, Scene, answers, assert_says, naru_on, row, rows, wait};
+use crate::scene::{
+    NODE, Scene, assert_contains_all, count_responses, find_row, json_rows, naru_command,
+    wait_until,
+};
 
-/// The pool of [`CONFIG_MAP`] in the newer form, with one for who asks for it.
+/// The pool of [`CONFIG_MAP`] as custom resources, plus a pool that allocates only on request
+/// (`autoAssign: false`).
 const RESOURCES: &str = "\
 apiVersion: metallb.io/v1beta1
 kind: IPAddressPool
@@ -29,186 +33,191 @@ kind: L2Advertisement
 metadata: {name: lan, namespace: metallb-system}
 ";
 
-/// A service that asks for this address.
-fn asking(name: &str, last: u8) -> ServiceSpec {
-    ServiceSpec::new(name, Ipv4Addr::new(192, 168, 56, last), 80, 3000)
+/// Returns a Service that requests the address `192.168.56.<last_octet>`.
+fn service_requesting_ip(name: &str, last_octet: u8) -> ServiceSpec {
+    ServiceSpec::new(name, Ipv4Addr::new(192, 168, 56, last_octet), 80, 3000)
 }
 
-/// A service that a pool is expected to give this address to.
-fn of_pool(name: &str, last: u8) -> ServiceSpec {
-    asking(name, last).from_pool()
+/// Returns a Service without a requested address, which is expected to be allocated
+/// `192.168.56.<last_octet>`.
+fn service_from_pool(name: &str, last_octet: u8) -> ServiceSpec {
+    service_requesting_ip(name, last_octet).with_pool_address()
 }
 
-/// The addresses that `naru pools` says a service has.
-fn given(scene: &Scene, name: &str) -> Vec<String> {
-    let pools = scene.agent.json(&["pools"]).unwrap_or_default();
+/// Returns the addresses that `naru pools` lists as allocated to the Service `name`.
+fn allocated_addresses(scene: &Scene, name: &str) -> Vec<String> {
+    let pools = scene.agent.run_cli_json(&["pools"]).unwrap_or_default();
     let pools = pools["pools"].as_array().into_iter().flatten();
-    let given = pools.flat_map(|pool| pool["given"].as_object().unwrap());
-    let own = given.filter(|(_, holders)| rows(holders).contains(&name.into()));
-    own.map(|(ip, _)| ip.clone()).collect()
+    let allocations = pools.flat_map(|pool| pool["given"].as_object().unwrap());
+    let matching = allocations.filter(|(_, holders)| json_rows(holders).contains(&name.into()));
+    matching.map(|(ip, _)| ip.clone()).collect()
 }
 
-/// Waits until a service has its address, and asks it: all three pods answer, and nobody
-/// else does.
+/// Waits until the Service is allocated its expected address, then asserts that exactly its three
+/// pods respond there.
 #[track_caller]
-fn assert_given(scene: &Scene, service: &ServiceSpec) {
+fn assert_allocated_and_served(scene: &Scene, service: &ServiceSpec) {
     let name = format!("default/{}", service.name);
-    wait(&format!("{name} has {}", service.address), || {
-        given(scene, &name) == [service.address.to_string()]
+    wait_until(&format!("{name} has {}", service.address), || {
+        allocated_addresses(scene, &name) == [service.address.to_string()]
     });
-    wait("it is announced", || {
-        scene.client().resolve(service.address.into()).is_ok()
+    wait_until("the VIP is announced", || {
+        scene.client().resolve_mac(service.address.into()).is_ok()
     });
-    let by_pod = answers(&scene.lab, &service.url("/"), 9);
-    let pods = scene.lab.topology().pods_of(&service.name);
+    let by_pod = count_responses(&scene.lab, &service.url("/"), 9);
+    let pods = scene.lab.topology().pods_of_app(&service.name);
     let expected = pods.map(|pod| (pod.name.clone(), 3)).collect();
     assert_eq!(by_pod, expected);
 }
 
-/// Waits until a service has no address, for this reason.
+/// Waits until `naru pools` reports that the Service has no address because of `reason`.
 #[track_caller]
-fn assert_refused(scene: &Scene, name: &str, reason: &str) {
-    wait(&format!("{name} is refused: {reason}"), || {
-        let why = &scene.json("pools")["without_address"][format!("default/{name}")];
-        why.as_str().is_some_and(|it| it.contains(reason))
+fn assert_allocation_fails(scene: &Scene, name: &str, reason: &str) {
+    wait_until(&format!("{name} is refused: {reason}"), || {
+        let reported = &scene.cli_json("pools")["without_address"][format!("default/{name}")];
+        reported.as_str().is_some_and(|text| text.contains(reason))
     });
 }
 
 #[test]
-fn the_config_map_gives_addresses_until_none_is_left_and_one_that_goes_frees_its() {
+fn an_exhausted_config_map_pool_allocates_again_when_a_service_is_deleted() {
     let apps = ["nginx-1", "nginx-2", "nginx-3", "nginx-4"];
-    let scene = Scene::with_apps(&apps, 3, CONFIG_MAP, &[]);
+    let scene = Scene::with_apps(&apps, 3, METALLB_CONFIG_MAP, &[]);
     let services = apps.iter().zip([11, 12, 13, 12]);
-    let services: Vec<_> = services.map(|(name, last)| of_pool(name, last)).collect();
+    let services: Vec<_> = services
+        .map(|(name, last_octet)| service_from_pool(name, last_octet))
+        .collect();
     for service in &services[..3] {
-        scene.expose(service);
-        assert_given(&scene, service);
+        scene.expose_service(service);
+        assert_allocated_and_served(&scene, service);
     }
-    scene.expose(&services[3]);
+    scene.expose_service(&services[3]);
     let reason = "address is left in pool nginx-ip-range; add addresses, or remove Services";
-    assert_refused(&scene, "nginx-4", reason);
-    let status = scene.says("status");
-    let line = status.lines().find(|it| it.contains("default/nginx-4"));
-    assert_says(line.unwrap(), &["WARNING", reason]);
-    let listed = scene.json("services");
-    let fourth = row(&listed, "name", "default/nginx-4:80");
-    assert_says(&fourth["without_address"].to_string(), &[reason]);
-    assert!(rows(&fourth["frontends"]).is_empty(), "{fourth}");
-    let pools = scene.json("pools");
-    let range = row(&pools["pools"], "name", "nginx-ip-range");
+    assert_allocation_fails(&scene, "nginx-4", reason);
+    let status = scene.cli_text("status");
+    let line = status.lines().find(|line| line.contains("default/nginx-4"));
+    assert_contains_all(line.unwrap(), &["WARNING", reason]);
+    let listed = scene.cli_json("services");
+    let fourth = find_row(&listed, "name", "default/nginx-4:80");
+    assert_contains_all(&fourth["without_address"].to_string(), &[reason]);
+    assert!(json_rows(&fourth["frontends"]).is_empty(), "{fourth}");
+    let pools = scene.cli_json("pools");
+    let range = find_row(&pools["pools"], "name", "nginx-ip-range");
     assert!(range["in_use"]["v4"] == 3 && range["free"]["v4"] == 0);
-    // The others are served as before.
+    // The other Services are unaffected.
     for service in &services[..3] {
-        assert_given(&scene, service);
+        assert_allocated_and_served(&scene, service);
     }
 
-    scene.manifests.withdraw("nginx-2").unwrap();
+    scene.manifests.remove_service("nginx-2").unwrap();
     for served in [3, 0, 2] {
-        assert_given(&scene, &services[served]);
+        assert_allocated_and_served(&scene, &services[served]);
     }
-    // It comes back, and somebody has what it had.
-    scene.expose(&services[1]);
-    assert_refused(&scene, "nginx-2", reason);
-    assert_given(&scene, &services[3]);
+    // The deleted Service returns, but its former address now belongs to another Service.
+    scene.expose_service(&services[1]);
+    assert_allocation_fails(&scene, "nginx-2", reason);
+    assert_allocated_and_served(&scene, &services[3]);
 }
 
 #[test]
-fn addresses_stay_over_restarts_whatever_came_and_went() {
-    let scene = Scene::with_apps(&["late", "gone", "early"], 3, CONFIG_MAP, &[]);
-    // By name, `early` comes first; it has the second address, because it came second.
+fn allocations_survive_agent_restarts_while_other_services_come_and_go() {
+    let scene = Scene::with_apps(&["late", "gone", "early"], 3, METALLB_CONFIG_MAP, &[]);
+    // `early` sorts first by name, but gets the second address because it is created second.
     let (gone, early, late) = (
-        of_pool("gone", 11),
-        of_pool("early", 12),
-        of_pool("late", 13),
+        service_from_pool("gone", 11),
+        service_from_pool("early", 12),
+        service_from_pool("late", 13),
     );
     for service in [&gone, &early] {
-        scene.expose(service);
-        assert_given(&scene, service);
+        scene.expose_service(service);
+        assert_allocated_and_served(&scene, service);
     }
-    scene.manifests.withdraw("gone").unwrap();
-    wait("it is gone", || given(&scene, "default/gone").is_empty());
+    scene.manifests.remove_service("gone").unwrap();
+    wait_until("the address is released", || {
+        allocated_addresses(&scene, "default/gone").is_empty()
+    });
     scene.agent.restart().unwrap();
-    assert_given(&scene, &early);
+    assert_allocated_and_served(&scene, &early);
     scene.agent.kill().unwrap();
-    // What was given is in force without an agent too.
-    answers(&scene.lab, &early.url("/"), 3);
-    scene.expose(&late);
-    scene.expose(&gone);
+    // Allocated addresses keep working without an agent.
+    count_responses(&scene.lab, &early.url("/"), 3);
+    scene.expose_service(&late);
+    scene.expose_service(&gone);
     scene.agent.restart().unwrap();
     for service in [&early, &gone, &late] {
-        assert_given(&scene, service);
+        assert_allocated_and_served(&scene, service);
     }
 
-    // What an earlier agent gave stays in force where the next one finds nothing valid.
+    // They also keep working if the restarted agent finds an invalid manifest.
     let broken = "kind: Service\n";
-    scene.manifests.write("broken.yaml", broken).unwrap();
+    scene.manifests.write_file("broken.yaml", broken).unwrap();
     scene.agent.kill().unwrap();
     scene.agent.restart().unwrap();
-    let said = scene.agent.command(&["pools"]).output().unwrap();
-    assert_says(
-        &String::from_utf8_lossy(&said.stderr),
+    let output = scene.agent.cli_command(&["pools"]).output().unwrap();
+    assert_contains_all(
+        &String::from_utf8_lossy(&output.stderr),
         &["see `naru status`"],
     );
-    answers(&scene.lab, &early.url("/"), 9);
-    scene.manifests.remove("broken.yaml").unwrap();
-    assert_given(&scene, &early);
+    count_responses(&scene.lab, &early.url("/"), 9);
+    scene.manifests.remove_file("broken.yaml").unwrap();
+    assert_allocated_and_served(&scene, &early);
 }
 
 #[test]
-fn custom_resources_serve_who_chooses_its_address_and_who_does_not() {
+fn custom_resource_pools_support_automatic_requested_and_shared_addresses() {
     let scene = Scene::with_apps(&["web", "api", "chooser"], 3, RESOURCES, &[]);
-    let chosen = asking("chooser", 35);
-    let (web, api) = (of_pool("web", 11), of_pool("api", 32));
-    let api = api.annotated("metallb.io/address-pool", "chosen");
+    let chosen = service_requesting_ip("chooser", 35);
+    let (web, api) = (service_from_pool("web", 11), service_from_pool("api", 32));
+    let api = api.with_annotation("metallb.io/address-pool", "chosen");
     for service in [&chosen, &web, &api] {
-        scene.expose(service);
-        assert_given(&scene, service);
+        scene.expose_service(service);
+        assert_allocated_and_served(&scene, service);
     }
-    // Evenly, as `ab -n 1000` would count it.
-    let by_pod = answers(&scene.lab, &chosen.url("/"), 300);
-    assert!(by_pod.values().all(|it| *it == 100), "{by_pod:?}");
+    // Requests are spread evenly, as `ab -n 1000` would show.
+    let by_pod = count_responses(&scene.lab, &chosen.url("/"), 300);
+    assert!(by_pod.values().all(|count| *count == 100), "{by_pod:?}");
 
-    // Another choice; the old address is nobody's then.
-    let moved = asking("chooser", 36);
-    scene.expose(&moved);
-    assert_given(&scene, &moved);
-    wait("the old address is given up", || {
-        scene.client().resolve(chosen.address.into()).is_err()
+    // Requesting a different address releases the old one.
+    let moved = service_requesting_ip("chooser", 36);
+    scene.expose_service(&moved);
+    assert_allocated_and_served(&scene, &moved);
+    wait_until("the old address is released", || {
+        scene.client().resolve_mac(chosen.address.into()).is_err()
     });
-    // One that somebody has.
-    scene.expose(&asking("chooser", 11));
+    // Requesting an address that another Service uses fails.
+    scene.expose_service(&service_requesting_ip("chooser", 11));
     let reason = "192.168.56.11 is in use by default/web";
-    assert_refused(&scene, "chooser", reason);
-    assert_given(&scene, &web);
-    // Unless both want to share it, on ports of their own.
-    let share = |it: ServiceSpec| it.annotated("metallb.io/allow-shared-ip", "one");
-    let beside = ServiceSpec {
+    assert_allocation_fails(&scene, "chooser", reason);
+    assert_allocated_and_served(&scene, &web);
+    // The request succeeds if both Services have the same sharing key and different ports.
+    let share = |service: ServiceSpec| service.with_annotation("metallb.io/allow-shared-ip", "one");
+    let sharing = ServiceSpec {
         port: 81,
-        ..share(asking("chooser", 11))
+        ..share(service_requesting_ip("chooser", 11))
     };
-    scene.expose(&share(web.clone()));
-    scene.expose(&beside);
-    assert_given(&scene, &beside);
-    assert_given(&scene, &web);
+    scene.expose_service(&share(web.clone()));
+    scene.expose_service(&sharing);
+    assert_allocated_and_served(&scene, &sharing);
+    assert_allocated_and_served(&scene, &web);
 
     let rows = [
         "nginx-ip-range  yes   lan        192.168.56.11-192.168.56.13     3       1     2",
         "chosen          no    lan        192.168.56.32-192.168.56.39     8       1     7",
         "192.168.56.11  nginx-ip-range  default/chooser, default/web",
     ];
-    assert_says(&scene.says("pools"), &rows);
+    assert_contains_all(&scene.cli_text("pools"), &rows);
 }
 
 #[test]
-fn a_converted_config_map_serves_as_it_did() {
-    let scene = Scene::with_apps(&["web"], 3, CONFIG_MAP, &[]);
-    let web = of_pool("web", 11);
-    scene.expose(&web);
-    assert_given(&scene, &web);
+fn converting_a_config_map_to_custom_resources_keeps_the_allocations() {
+    let scene = Scene::with_apps(&["web"], 3, METALLB_CONFIG_MAP, &[]);
+    let web = service_from_pool("web", 11);
+    scene.expose_service(&web);
+    assert_allocated_and_served(&scene, &web);
     let file = scene.lab.dir().join("pools.yaml").display().to_string();
     let convert = |from: &str, text: &str| {
         fs::write(&file, text).unwrap();
-        let mut command = naru_on(&scene.lab, NODE, &["convert", from]);
+        let mut command = naru_command(&scene.lab, NODE, &["convert", from]);
         let output = command.stdin(File::open(&file).unwrap()).output().unwrap();
         let text = |bytes| String::from_utf8(bytes).unwrap();
         (
@@ -217,18 +226,18 @@ fn a_converted_config_map_serves_as_it_did() {
             text(output.stderr),
         )
     };
-    let (code, yaml, said) = convert("-", CONFIG_MAP);
-    assert_eq!(code, Some(0), "{said}");
-    assert_says(&yaml, &["kind: IPAddressPool"]);
-    scene.manifests.write("pools.yaml", &yaml).unwrap();
-    wait("it is announced by the resource", || {
-        let pools = scene.json("pools");
-        let pool = row(&pools["pools"], "name", "nginx-ip-range");
+    let (code, yaml, stderr) = convert("-", METALLB_CONFIG_MAP);
+    assert_eq!(code, Some(0), "{stderr}");
+    assert_contains_all(&yaml, &["kind: IPAddressPool"]);
+    scene.manifests.write_file("pools.yaml", &yaml).unwrap();
+    wait_until("the pool uses the converted L2Advertisement", || {
+        let pools = scene.cli_json("pools");
+        let pool = find_row(&pools["pools"], "name", "nginx-ip-range");
         pool["advertisements"] == json!(["l2advertisement1"])
     });
-    assert_given(&scene, &web);
+    assert_allocated_and_served(&scene, &web);
 
-    let (code, yaml, said) = convert(&file, &CONFIG_MAP.replace("56.13", "56.1"));
+    let (code, yaml, stderr) = convert(&file, &METALLB_CONFIG_MAP.replace("56.13", "56.1"));
     assert_eq!((code, &*yaml), (Some(1), ""));
-    assert_says(&said, &["pools.yaml:9: ", "ends before it begins"]);
+    assert_contains_all(&stderr, &["pools.yaml:9: ", "ends before it begins"]);
 }

@@ -1,4 +1,4 @@
-//! One port of a client towards all addresses of a pod at once.
+//! A client uses one source port towards all addresses that lead to the same pod at once.
 
 use std::{
     collections::BTreeSet,
@@ -12,100 +12,108 @@ use socket2::Socket;
 
 use crate::{
     probe,
-    scene::{CLIENT_ADDRESS, NODE_ADDRESS, Scene, VIP, class_room, rows, wait},
+    scene::{CLIENT_ADDRESS, NODE_ADDRESS, Scene, VIP, json_rows, topology_with_pods, wait_until},
 };
 
-const SECOND: Ipv4Addr = Ipv4Addr::new(192, 168, 56, 12);
-const EXTERNAL: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 7);
+const SECOND_VIP: Ipv4Addr = Ipv4Addr::new(192, 168, 56, 12);
+const EXTERNAL_IP: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 7);
 const NODE_PORT: u16 = 30_080;
 
-/// The one pod, by two virtual IPs, a node port and an external IP, whose connections go without
-/// records where they can. Gives all its addresses, its own first.
-fn scene(protocol: Protocol, attach: &str) -> (Scene, [SocketAddr; 5]) {
-    let lab = Lab::build(class_room(1)).unwrap();
+/// Starts a scene with one pod behind two VIPs, an external IP and a node port. The first VIP uses
+/// Maglev, so its flows can be stateless.
+///
+/// Also returns all five addresses that reach the pod, starting with the pod's own.
+fn start_scene(protocol: Protocol, attach: &str) -> (Scene, [SocketAddr; 5]) {
+    let lab = Lab::build(topology_with_pods(1)).unwrap();
     let pod = lab.topology().pods[0].clone();
     let manifests = Manifests::create(lab.dir().join("manifests")).unwrap();
-    for (name, address, node_port) in [("first", VIP, 0), ("second", SECOND, NODE_PORT)] {
-        let service = ServiceSpec::new(name, address, 80, 3000).over(protocol);
+    for (name, address, node_port) in [("first", VIP, 0), ("second", SECOND_VIP, NODE_PORT)] {
+        let service = ServiceSpec::new(name, address, 80, 3000).with_protocol(protocol);
         let service = match node_port {
-            0 => service.by(Algorithm::Maglev),
+            0 => service.with_algorithm(Algorithm::Maglev),
             port => service
-                .on_node(port)
-                .with("externalIPs", &format!("[{EXTERNAL}]")),
+                .with_node_port(port)
+                .with_spec_field("externalIPs", &format!("[{EXTERNAL_IP}]")),
         };
-        manifests.service(&service).unwrap();
-        manifests.endpoints(&service, [&pod]).unwrap();
+        manifests.write_service(&service).unwrap();
+        manifests.write_endpoints(&service, [&pod]).unwrap();
     }
-    let scene = Scene::start(lab, manifests, &["--drain-window", "1", "--attach", attach]);
-    let client = scene.lab.node("client");
-    for address in [EXTERNAL, pod.address] {
+    let scene = Scene::start_agent(lab, manifests, &["--drain-window", "1", "--attach", attach]);
+    let client = scene.lab.netns("client");
+    for address in [EXTERNAL_IP, pod.address] {
         let route = format!("route add {address} via {NODE_ADDRESS}");
-        client.ip(&route).unwrap();
+        client.run_ip_batch(&route).unwrap();
     }
-    let ways = [
-        probe::at(pod.address, 3000),
-        probe::at(VIP, 80),
-        probe::at(SECOND, 80),
-        probe::at(EXTERNAL, 80),
-        probe::at(NODE_ADDRESS, NODE_PORT),
+    let destinations = [
+        probe::socket_addr(pod.address, 3000),
+        probe::socket_addr(VIP, 80),
+        probe::socket_addr(SECOND_VIP, 80),
+        probe::socket_addr(EXTERNAL_IP, 80),
+        probe::socket_addr(NODE_ADDRESS, NODE_PORT),
     ];
-    (scene, ways)
+    (scene, destinations)
 }
 
-/// Who the client is to the pod on a connection.
-fn seen(stream: &mut TcpStream) -> SocketAddr {
-    probe::seen_as(stream).1
-}
-
-#[test]
-fn connections_from_one_port_to_all_addresses_of_a_pod_live_side_by_side() {
-    live_side_by_side("native");
+/// Returns the client's address and port as the pod sees them on this connection.
+fn source_seen_by_pod(stream: &mut TcpStream) -> SocketAddr {
+    probe::query_pod_and_source(stream).1
 }
 
 #[test]
-fn so_do_those_from_one_port_where_the_driver_has_no_xdp() {
-    live_side_by_side("generic");
+fn connections_from_one_port_to_all_addresses_of_a_pod_coexist_with_native_xdp() {
+    assert_connections_coexist("native");
 }
 
-fn live_side_by_side(attach: &str) {
-    let (scene, ways) = scene(Protocol::Tcp, attach);
-    wait(
-        "connections by the first address go without records",
-        || {
-            let client = scene.connect().local_addr().unwrap().to_string();
-            let flows = scene.json("flows");
-            !rows(&flows["flows"])
-                .iter()
-                .any(|it| it["client"] == client)
-        },
-    );
-    // Each with five connections; of 100,000 none may hang.
-    let ports = if naru_tests::all() { 20_000 } else { 400 };
-    let hung = scene.lab.node("client").enter(|| {
+#[test]
+fn connections_from_one_port_to_all_addresses_of_a_pod_coexist_with_generic_xdp() {
+    assert_connections_coexist("generic");
+}
+
+fn assert_connections_coexist(attach: &str) {
+    let (scene, destinations) = start_scene(Protocol::Tcp, attach);
+    wait_until("connections to the first VIP need no flow entry", || {
+        let client = scene.connect().local_addr().unwrap().to_string();
+        let flows = scene.cli_json("flows");
+        !json_rows(&flows["flows"])
+            .iter()
+            .any(|flow| flow["client"] == client)
+    });
+    // Five connections per port. None may hang, even among the 100,000 of a full run.
+    let ports = if naru_tests::runs_all_cases() {
+        20_000
+    } else {
+        400
+    };
+    let hung = scene.lab.netns("client").run_inside(|| {
         let mut hung = 0;
-        let mut before: Vec<TcpStream> = Vec::new();
+        let mut previous: Vec<TcpStream> = Vec::new();
         for n in 0..ports {
-            // Those that clients hardly use are among them.
+            // Include ports outside the usual ephemeral range.
             let port = 1_024 + n * 3 % 60_000;
             let mut open = Vec::new();
-            for turn in 0..ways.len() {
-                let way = ways[(turn + usize::from(n)) % ways.len()];
-                match probe::connect_here(port, way, Duration::from_millis(900)) {
+            for step in 0..destinations.len() {
+                let destination = destinations[(step + usize::from(n)) % destinations.len()];
+                match probe::connect_in_current_netns(port, destination, Duration::from_millis(900))
+                {
                     Ok(stream) => open.push(stream),
                     Err(error) if error.kind() == io::ErrorKind::TimedOut => hung += 1,
-                    Err(error) => panic!("{port} to {way}: {error}"),
+                    Err(error) => panic!("{port} to {destination}: {error}"),
                 }
             }
-            let clients: BTreeSet<SocketAddr> = open.iter_mut().map(seen).collect();
-            assert_eq!(clients.len(), open.len(), "the pod takes two for one");
-            assert!(clients.iter().all(|it| it.ip() == CLIENT_ADDRESS));
-            // Their ports are free at once.
-            for stream in before.drain(..) {
+            let clients: BTreeSet<SocketAddr> = open.iter_mut().map(source_seen_by_pod).collect();
+            assert_eq!(
+                clients.len(),
+                open.len(),
+                "the pod sees two connections with the same source"
+            );
+            assert!(clients.iter().all(|client| client.ip() == CLIENT_ADDRESS));
+            // Close with a reset, so that the ports are free immediately.
+            for stream in previous.drain(..) {
                 Socket::from(stream)
                     .set_linger(Some(Duration::ZERO))
                     .unwrap();
             }
-            before = open;
+            previous = open;
         }
         hung
     });
@@ -113,19 +121,19 @@ fn live_side_by_side(attach: &str) {
 }
 
 #[test]
-fn datagrams_from_one_port_to_all_addresses_of_a_pod_are_answered_by_those() {
-    let (scene, ways) = scene(Protocol::Udp, "native");
-    let client = scene.lab.node("client");
+fn udp_from_one_port_to_all_addresses_of_a_pod_gets_each_reply_from_the_queried_address() {
+    let (scene, destinations) = start_scene(Protocol::Udp, "native");
+    let client = scene.lab.netns("client");
     for port in 20_000..20_010 {
-        for turn in 0..2 * ways.len() {
-            let way = ways[(turn + usize::from(port)) % ways.len()];
-            match probe::ask(client, port, way) {
+        for step in 0..2 * destinations.len() {
+            let destination = destinations[(step + usize::from(port)) % destinations.len()];
+            match probe::query_udp(client, port, destination) {
                 Ok(_) => {}
-                // The kernel has given it to somebody else.
+                // Another socket happens to use this port.
                 Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
-                Err(error) => panic!("{port} to {way}: {error}"),
+                Err(error) => panic!("{port} to {destination}: {error}"),
             }
         }
     }
-    assert_eq!(rows(&scene.json("services")).len(), 2);
+    assert_eq!(json_rows(&scene.cli_json("services")).len(), 2);
 }

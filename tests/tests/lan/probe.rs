@@ -1,4 +1,5 @@
-//! Sockets of a client, where the ready-made requests of the lab say too little.
+//! Low-level client sockets, for tests that need more control or detail than the lab's HTTP client
+//! offers.
 
 use std::{
     io::{self, Read, Write},
@@ -10,42 +11,53 @@ use std::{
 use naru_lab::NetNs;
 use socket2::{Domain, Socket, Type};
 
-/// How long an answer may take.
-const PATIENCE: Duration = Duration::from_secs(3);
+/// Default timeout for connecting, sending and receiving.
+const IO_TIMEOUT: Duration = Duration::from_secs(3);
 
-pub fn at(address: Ipv4Addr, port: u16) -> SocketAddr {
+pub fn socket_addr(address: Ipv4Addr, port: u16) -> SocketAddr {
     SocketAddr::from((address, port))
 }
 
-/// A datagram from this port of the machine and the answer to it, from where it was
-/// sent to and from nowhere else.
-pub fn ask(machine: &NetNs, port: u16, to: SocketAddr) -> io::Result<String> {
-    machine.enter(|| ask_here(port, to, PATIENCE)).unwrap()
+/// Sends a UDP query from `port` of the machine and returns the reply, which is the pod's name. The
+/// socket is connected, so only a reply from `to` is accepted.
+pub fn query_udp(machine: &NetNs, port: u16, to: SocketAddr) -> io::Result<String> {
+    machine
+        .run_inside(|| query_udp_in_current_netns(port, to, IO_TIMEOUT))
+        .unwrap()
 }
 
-/// The same from several ports, one after the other.
-pub fn ask_from(machine: &NetNs, ports: Range<u16>, to: SocketAddr) -> Vec<String> {
-    let one = |port| ask_here(port, to, PATIENCE).unwrap();
-    machine.enter(|| ports.map(one).collect()).unwrap()
+/// Sends one UDP query from each of `ports` in order, and returns the names of the responding pods.
+pub fn udp_responders(machine: &NetNs, ports: Range<u16>, to: SocketAddr) -> Vec<String> {
+    let query = |port| query_udp_in_current_netns(port, to, IO_TIMEOUT).unwrap();
+    machine.run_inside(|| ports.map(query).collect()).unwrap()
 }
 
-/// The same from the namespace that the thread is in.
-pub fn ask_here(port: u16, to: SocketAddr, patience: Duration) -> io::Result<String> {
-    let answer = exchange(port, to, b"who?", patience)?;
+/// Sends a UDP query from the calling thread's network namespace and returns the reply.
+pub fn query_udp_in_current_netns(
+    port: u16,
+    to: SocketAddr,
+    timeout: Duration,
+) -> io::Result<String> {
+    let answer = exchange_datagram(port, to, b"who?", timeout)?;
     Ok(String::from_utf8_lossy(&answer).into_owned())
 }
 
-/// This port at any address of the family of `to`.
-fn own(port: u16, to: SocketAddr) -> SocketAddr {
+/// Returns the wildcard address in the family of `to`, with the given port.
+fn wildcard_addr(port: u16, to: SocketAddr) -> SocketAddr {
     match to {
         SocketAddr::V4(_) => ([0_u8; 4], port).into(),
         SocketAddr::V6(_) => ([0_u8; 16], port).into(),
     }
 }
 
-fn exchange(port: u16, to: SocketAddr, body: &[u8], patience: Duration) -> io::Result<Vec<u8>> {
-    let socket = UdpSocket::bind(own(port, to))?;
-    socket.set_read_timeout(Some(patience))?;
+fn exchange_datagram(
+    port: u16,
+    to: SocketAddr,
+    body: &[u8],
+    timeout: Duration,
+) -> io::Result<Vec<u8>> {
+    let socket = UdpSocket::bind(wildcard_addr(port, to))?;
+    socket.set_read_timeout(Some(timeout))?;
     socket.connect(to)?;
     socket.send(body)?;
     let mut buffer = vec![0; 1 << 16];
@@ -54,106 +66,121 @@ fn exchange(port: u16, to: SocketAddr, body: &[u8], patience: Duration) -> io::R
     Ok(buffer)
 }
 
-/// A datagram that only fits in fragments: the pod that sends it back whole.
+/// Sends a datagram of `size` bytes, typically large enough to be fragmented, and checks that it is
+/// echoed intact. Returns the name of the responding pod.
 pub fn echo_datagram(
     machine: &NetNs,
     port: u16,
     to: SocketAddr,
     size: usize,
-    patience: Duration,
+    timeout: Duration,
 ) -> io::Result<String> {
-    let body = pattern(size);
-    let answer = machine.enter(|| exchange(port, to, &body, patience));
+    let body = pseudo_random_bytes(size);
+    let answer = machine.run_inside(|| exchange_datagram(port, to, &body, timeout));
     let answer = answer.unwrap()?;
-    let pod = answer.strip_suffix(&body[..]).expect("what was sent");
+    let pod = answer
+        .strip_suffix(&body[..])
+        .expect("the echo ends with the sent payload");
     Ok(String::from_utf8(pod.trim_ascii().to_vec()).unwrap())
 }
 
-/// A connection from this port (0: any).
+/// Opens a TCP connection from `port` of the machine. Port 0 selects an ephemeral port.
 pub fn connect(machine: &NetNs, port: u16, to: SocketAddr) -> io::Result<TcpStream> {
-    connect_within(machine, port, to, PATIENCE)
+    connect_with_timeout(machine, port, to, IO_TIMEOUT)
 }
 
-pub fn connect_within(
+pub fn connect_with_timeout(
     machine: &NetNs,
     port: u16,
     to: SocketAddr,
-    patience: Duration,
+    timeout: Duration,
 ) -> io::Result<TcpStream> {
-    machine.enter(|| connect_here(port, to, patience)).unwrap()
+    machine
+        .run_inside(|| connect_in_current_netns(port, to, timeout))
+        .unwrap()
 }
 
-pub fn connect_here(port: u16, to: SocketAddr, patience: Duration) -> io::Result<TcpStream> {
+pub fn connect_in_current_netns(
+    port: u16,
+    to: SocketAddr,
+    timeout: Duration,
+) -> io::Result<TcpStream> {
     let socket = Socket::new(Domain::for_address(to), Type::STREAM, None)?;
-    // Others may have the port towards other addresses.
+    // Other sockets may use the same port towards other destinations.
     socket.set_reuse_address(true)?;
-    socket.bind(&own(port, to).into())?;
-    socket.connect_timeout(&to.into(), patience)?;
-    socket.set_read_timeout(Some(PATIENCE))?;
-    socket.set_write_timeout(Some(PATIENCE))?;
+    socket.bind(&wildcard_addr(port, to).into())?;
+    socket.connect_timeout(&to.into(), timeout)?;
+    socket.set_read_timeout(Some(IO_TIMEOUT))?;
+    socket.set_write_timeout(Some(IO_TIMEOUT))?;
     Ok(socket.into())
 }
 
-/// The pod that answers on a connection, which stays open.
-pub fn who(stream: &mut TcpStream) -> io::Result<String> {
-    let answer = request(stream, "GET / HTTP/1.1\r\nHost: test\r\n\r\n", &[])?;
+/// Sends a keep-alive HTTP request on the connection and returns the name of the responding pod.
+pub fn query_pod_name(stream: &mut TcpStream) -> io::Result<String> {
+    let answer = send_request(stream, "GET / HTTP/1.1\r\nHost: test\r\n\r\n", &[])?;
     Ok(String::from_utf8_lossy(&answer.body).trim().to_owned())
 }
 
-/// Who answers on connections from these ports. Each ends with a reset, so that its port
-/// is free at once.
-pub fn who_from(machine: &NetNs, ports: Range<u16>, to: SocketAddr) -> Vec<String> {
-    let one = |port| {
-        let mut stream = connect_here(port, to, PATIENCE).unwrap();
-        let pod = who(&mut stream).unwrap();
+/// Opens one TCP connection from each of `ports` and returns the names of the responding pods. Each
+/// connection is closed with a reset, so that its port is free immediately.
+pub fn tcp_responders(machine: &NetNs, ports: Range<u16>, to: SocketAddr) -> Vec<String> {
+    let query = |port| {
+        let mut stream = connect_in_current_netns(port, to, IO_TIMEOUT).unwrap();
+        let pod = query_pod_name(&mut stream).unwrap();
         let reset = Some(Duration::ZERO);
         Socket::from(stream).set_linger(reset).unwrap();
         pod
     };
-    machine.enter(|| ports.map(one).collect()).unwrap()
+    machine.run_inside(|| ports.map(query).collect()).unwrap()
 }
 
-/// An answer over HTTP.
-pub struct Answer {
+/// An HTTP response: the name of the pod that sent it, and its body.
+pub struct HttpResponse {
     pub pod: String,
     pub body: Vec<u8>,
 }
 
-/// Has a pod echo a body; gives back which one did.
-pub fn echo(stream: &mut TcpStream, body: &[u8]) -> io::Result<Answer> {
+/// Posts `body` to the pod's `/echo` endpoint and returns the response.
+pub fn post_echo(stream: &mut TcpStream, body: &[u8]) -> io::Result<HttpResponse> {
     let head = format!(
         "POST /echo HTTP/1.1\r\nHost: test\r\nContent-Length: {}\r\n\r\n",
         body.len()
     );
-    request(stream, &head, body)
+    send_request(stream, &head, body)
 }
 
-/// Has the pod of each connection echo a large body; gives the pods.
+/// Asserts that a body of `size` bytes is echoed intact on each connection. Returns the names of
+/// the responding pods.
 #[track_caller]
 pub fn assert_echoes(streams: impl IntoIterator<Item = TcpStream>, size: usize) -> Vec<String> {
-    let body = pattern(size);
-    let one = |mut stream| {
-        let echoed = echo(&mut stream, &body).unwrap();
-        assert!(echoed.body == body, "{} changes {size} bytes", echoed.pod);
+    let body = pseudo_random_bytes(size);
+    let check_echo = |mut stream| {
+        let echoed = post_echo(&mut stream, &body).unwrap();
+        assert!(
+            echoed.body == body,
+            "{} echoed {size} bytes with corruption",
+            echoed.pod
+        );
         echoed.pod
     };
-    streams.into_iter().map(one).collect()
+    streams.into_iter().map(check_echo).collect()
 }
 
-/// The address and port of the client as a pod sees them, and the pod.
-pub fn seen_as(stream: &mut TcpStream) -> (String, SocketAddr) {
-    let answer = request(stream, "GET /ip HTTP/1.1\r\nHost: test\r\n\r\n", &[]).unwrap();
+/// Returns the name of the pod behind the connection, and the source address and port that the pod
+/// sees.
+pub fn query_pod_and_source(stream: &mut TcpStream) -> (String, SocketAddr) {
+    let answer = send_request(stream, "GET /ip HTTP/1.1\r\nHost: test\r\n\r\n", &[]).unwrap();
     let text = String::from_utf8(answer.body).unwrap();
     (answer.pod, text.trim().parse().unwrap())
 }
 
-fn request(stream: &mut TcpStream, head: &str, body: &[u8]) -> io::Result<Answer> {
+fn send_request(stream: &mut TcpStream, head: &str, body: &[u8]) -> io::Result<HttpResponse> {
     stream.write_all(head.as_bytes())?;
     stream.write_all(body)?;
     let mut received = Vec::new();
     let mut buffer = vec![0; 1 << 16];
     loop {
-        if let Some(answer) = whole(&received) {
+        if let Some(answer) = parse_response(&received) {
             return Ok(answer);
         }
         match stream.read(&mut buffer)? {
@@ -163,12 +190,12 @@ fn request(stream: &mut TcpStream, head: &str, body: &[u8]) -> io::Result<Answer
     }
 }
 
-/// The answer, once all of it is there.
-fn whole(received: &[u8]) -> Option<Answer> {
+/// Parses an HTTP response. Returns `None` until it has been received completely.
+fn parse_response(received: &[u8]) -> Option<HttpResponse> {
     let end = received
         .windows(4)
         .take(4096)
-        .position(|at| at == b"\r\n\r\n")?;
+        .position(|window| window == b"\r\n\r\n")?;
     let head = std::str::from_utf8(&received[..end]).ok()?;
     let field = |name: &str| {
         let lines = head.lines().filter_map(|line| line.split_once(": "));
@@ -177,22 +204,22 @@ fn whole(received: &[u8]) -> Option<Answer> {
     };
     let length: usize = field("content-length")?.parse().ok()?;
     let body = &received[end + 4..];
-    (body.len() >= length).then(|| Answer {
+    (body.len() >= length).then(|| HttpResponse {
         pod: field("x-pod").unwrap_or_default().to_owned(),
         body: body[..length].to_vec(),
     })
 }
 
-/// How an attempt failed, and how soon.
+/// Runs `attempt`, which must fail. Returns the error kind and the time it took to fail.
 #[track_caller]
-pub fn failure<T>(attempt: impl FnOnce() -> io::Result<T>) -> (io::ErrorKind, Duration) {
+pub fn expect_failure<T>(attempt: impl FnOnce() -> io::Result<T>) -> (io::ErrorKind, Duration) {
     let began = Instant::now();
     let error = attempt().err().expect("this should have failed");
     (error.kind(), began.elapsed())
 }
 
-/// Bytes in which every kind of damage shows.
-pub fn pattern(length: usize) -> Vec<u8> {
+/// Returns deterministic pseudo-random bytes, so that any corruption or reordering is detectable.
+pub fn pseudo_random_bytes(length: usize) -> Vec<u8> {
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
     let mut next = || {
         let product = state.wrapping_mul(6_364_136_223_846_793_005);

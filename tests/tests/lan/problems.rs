@@ -1,4 +1,4 @@
-//! What `naru status` shows first, and what monitoring and the administrator's program learn.
+//! Reporting of outages: at the top of `naru status`, in metrics, and to the `--notify` program.
 
 use std::{
     fs,
@@ -11,155 +11,181 @@ use naru_lab::{Cluster, Endpoint, Topology, UPLINK};
 
 use crate::{
     failover,
-    scene::{self, NODE, SERVICE, Scene, VIP, cluster_options, rows, services, wait},
+    scene::{
+        self, NODE, Scene, TCP_SERVICE, VIP, cluster_options, json_rows, services, wait_until,
+    },
 };
 
-const GOES_ON: &str = "the kernel goes on balancing";
+const STILL_BALANCING_MESSAGE: &str = "the kernel goes on balancing";
 
-/// Exit status and all that `naru status` says.
-fn status(scene: &Scene, args: &[&str]) -> (i32, String) {
-    let mut command = scene.agent.command(&[&["status"], args].concat());
+/// Runs `naru status` and returns its exit code and its combined stdout and stderr.
+fn run_status(scene: &Scene, args: &[&str]) -> (i32, String) {
+    let mut command = scene.agent.cli_command(&[&["status"], args].concat());
     let output = command.output().unwrap();
-    let said = [output.stdout, output.stderr].concat();
+    let text = [output.stdout, output.stderr].concat();
     let code = output.status.code().unwrap();
-    (code, String::from_utf8(said).unwrap())
+    (code, String::from_utf8(text).unwrap())
 }
 
 #[test]
-fn a_service_without_backends_and_an_address_that_nobody_answers_for_come_first() {
-    let scene = Scene::with(scene::class_room(2), &["--metrics", "127.0.0.1:7948"]);
-    let check = || status(&scene, &["--check"]);
+fn status_and_metrics_report_a_service_without_backends_and_an_unannounced_vip() {
+    let scene = Scene::with_topology(
+        scene::topology_with_pods(2),
+        &["--metrics", "127.0.0.1:7948"],
+    );
+    let check = || run_status(&scene, &["--check"]);
     assert_eq!(check().0, 0);
     scene.set_endpoints::<Endpoint>([]);
-    let (code, said) = check();
-    let trouble = "TROUBLE: default/nest-datagrams:80 has no backend that takes connections";
-    assert!(code == 4 && said.starts_with(trouble), "{code}: {said}");
+    let (code, text) = check();
+    let problem = "TROUBLE: default/nest-datagrams:80 has no backend that takes connections";
+    assert!(code == 4 && text.starts_with(problem), "{code}: {text}");
     let metric = |row: String| {
-        let metrics = scene.node().sh("curl -sS http://127.0.0.1:7948/metrics");
+        let metrics = scene
+            .node()
+            .run_shell("curl -sS http://127.0.0.1:7948/metrics");
         metrics.unwrap().contains(&format!("\n{row}\n"))
     };
-    let without = |value: u8| {
+    let without_backend_is = |value: u8| {
         let name = "naru_service_without_backend";
-        metric(format!("{name}{{service=\"{SERVICE}\"}} {value}"))
+        metric(format!("{name}{{service=\"{TCP_SERVICE}\"}} {value}"))
     };
-    assert!(without(1));
+    assert!(without_backend_is(1));
 
-    // Under the policy Local, other nodes serve it.
-    scene.set_endpoints(&scene.by(false));
-    let local = |it: naru_lab::ServiceSpec| it.with("externalTrafficPolicy", "Local");
-    scene.change(local, |row| row["backends"] == 0);
-    assert!(without(0));
+    // With `externalTrafficPolicy: Local`, having only remote pods is no problem: their nodes serve
+    // the Service.
+    scene.set_endpoints(&scene.pods_by_locality(false));
+    let local =
+        |service: naru_lab::ServiceSpec| service.with_spec_field("externalTrafficPolicy", "Local");
+    scene.update_services(local, |row| row["backends"] == 0);
+    assert!(without_backend_is(0));
     for service in services() {
-        scene.manifests.service(&service).unwrap();
+        scene.manifests.write_service(&service).unwrap();
     }
     scene.set_endpoints(scene.pods());
     assert_eq!(check().0, 0);
 
-    // The cable is out.
+    // Take the uplink down, so that no node announces the VIP.
     let link = |state: &str| {
         let line = format!("link set {UPLINK} {state}");
-        scene.node().ip(&line).unwrap();
+        scene.node().run_ip_batch(&line).unwrap();
     };
     let unanswered = |value: u8| metric(format!("naru_address_unanswered{{ip=\"{VIP}\"}} {value}"));
-    wait("it is announced", || unanswered(0));
+    wait_until("the VIP is announced", || unanswered(0));
     link("down");
-    wait("the address is nobody's for a while", || check().0 == 4);
-    let (code, said) = status(&scene, &[]);
-    let trouble = format!("TROUBLE: no node announces {VIP} of");
-    assert!(code == 0 && said.starts_with(&trouble), "{code}: {said}");
-    assert_eq!(said.matches("no node announces").count(), 1, "{said}");
-    let troubles = scene.status()["troubles"].take();
-    let kinds: Vec<_> = rows(&troubles).iter().map(|it| &it["kind"]).collect();
+    wait_until("the unannounced VIP is reported", || check().0 == 4);
+    let (code, text) = run_status(&scene, &[]);
+    let problem = format!("TROUBLE: no node announces {VIP} of");
+    assert!(code == 0 && text.starts_with(&problem), "{code}: {text}");
+    assert_eq!(text.matches("no node announces").count(), 1, "{text}");
+    let problems = scene.status()["troubles"].take();
+    let kinds: Vec<_> = json_rows(&problems)
+        .iter()
+        .map(|problem| &problem["kind"])
+        .collect();
     assert_eq!(kinds, ["unanswered"]);
     assert!(unanswered(1));
     link("up");
-    wait("it is announced again", || unanswered(0));
+    wait_until("the VIP is announced again", || unanswered(0));
 }
 
 #[test]
-fn a_hung_and_a_missing_agent_are_reported_at_once_while_the_kernel_goes_on() {
+fn status_promptly_reports_a_hung_or_dead_agent_while_the_datapath_keeps_forwarding() {
     let scene = Scene::new();
-    scene.client().resolve(VIP.into()).unwrap();
+    scene.client().resolve_mac(VIP.into()).unwrap();
     scene.agent.pause().unwrap();
     let remedy = format!("kill -CONT {}", scene.agent.pid().unwrap());
     for (args, expected) in [(&[][..], 1), (&["--check"], 5)] {
-        let asked = Instant::now();
-        let (code, said) = status(&scene, args);
-        // Other commands wait for 30 s.
-        assert!(asked.elapsed() < Duration::from_secs(5), "{said}");
-        assert_eq!(code, expected, "{said}");
-        assert!(said.contains(GOES_ON) && said.contains(&remedy), "{said}");
+        let started = Instant::now();
+        let (code, text) = run_status(&scene, args);
+        // `naru status` gives up sooner than the other commands, which wait for 30 s.
+        assert!(started.elapsed() < Duration::from_secs(5), "{text}");
+        assert_eq!(code, expected, "{text}");
+        assert!(
+            text.contains(STILL_BALANCING_MESSAGE) && text.contains(&remedy),
+            "{text}"
+        );
     }
-    scene.answers(10);
+    scene.count_responses(10);
     scene.agent.resume().unwrap();
-    wait("it answers again", || status(&scene, &["--check"]).0 == 0);
+    wait_until("the agent responds again", || {
+        run_status(&scene, &["--check"]).0 == 0
+    });
 
     scene.agent.kill().unwrap();
-    let (code, said) = status(&scene, &["--check"]);
-    assert!(code == 3 && said.contains(GOES_ON), "{code}: {said}");
-    scene.answers(10);
+    let (code, text) = run_status(&scene, &["--check"]);
+    assert!(
+        code == 3 && text.contains(STILL_BALANCING_MESSAGE),
+        "{code}: {text}"
+    );
+    scene.count_responses(10);
     scene.agent.detach().unwrap();
-    let (code, said) = status(&scene, &[]);
-    assert!(code == 3 && !said.contains(GOES_ON), "{code}: {said}");
+    let (code, text) = run_status(&scene, &[]);
+    assert!(
+        code == 3 && !text.contains(STILL_BALANCING_MESSAGE),
+        "{code}: {text}"
+    );
 }
 
-/// A program for `--notify` in this directory, and how often all nodes have told it this.
-fn notified(dir: &Path) -> (String, impl Fn(&str) -> usize + use<>) {
+/// Writes a `--notify` script into `dir` that logs its calls. Returns the script's path and a
+/// function that counts the calls matching a line `<node> <event> <subject>`.
+fn create_notify_script(dir: &Path) -> (String, impl Fn(&str) -> usize + use<>) {
     let (program, log) = (dir.join("notify"), dir.join("told"));
     let file = log.display();
     let script = format!("#!/bin/sh\necho \"$NARU_NODE $1 $2\" >> {file}\n");
     fs::write(&program, script).unwrap();
     fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
-    let told = move |line: &str| {
+    let count_calls = move |line: &str| {
         let text = fs::read_to_string(&log).unwrap_or_default();
-        text.lines().filter(|it| *it == line).count()
+        text.lines().filter(|logged| *logged == line).count()
     };
-    (program.display().to_string(), told)
+    (program.display().to_string(), count_calls)
 }
 
 #[test]
-fn the_program_of_the_administrator_is_told_of_addresses_and_services() {
-    let (lab, manifests) = scene::set_up(scene::class_room(1));
-    let (program, all) = notified(&lab.dir());
-    let scene = Scene::start(lab, manifests, &["--notify", &program]);
-    let told = |event: &str, times: usize| {
-        wait(&format!("{event}, {times} times"), || {
-            all(&format!("{NODE} {event}")) == times
+fn the_notify_program_is_called_when_vips_and_services_go_up_or_down() {
+    let (lab, manifests) = scene::build_lab(scene::topology_with_pods(1));
+    let (program, count_calls) = create_notify_script(&lab.dir());
+    let scene = Scene::start_agent(lab, manifests, &["--notify", &program]);
+    let wait_for_event = |event: &str, times: usize| {
+        wait_until(&format!("{event}, {times} times"), || {
+            count_calls(&format!("{NODE} {event}")) == times
         });
     };
-    told("address-gained 192.168.56.11", 1);
+    wait_for_event("address-gained 192.168.56.11", 1);
     scene.set_endpoints::<Endpoint>([]);
-    told("service-down default/nest-server:80", 1);
-    told("address-lost 192.168.56.11", 1);
+    wait_for_event("service-down default/nest-server:80", 1);
+    wait_for_event("address-lost 192.168.56.11", 1);
     scene.set_endpoints(scene.pods());
-    told("service-up default/nest-server:80", 1);
-    told("address-gained 192.168.56.11", 2);
-    // The next agent finds all as it was.
+    wait_for_event("service-up default/nest-server:80", 1);
+    wait_for_event("address-gained 192.168.56.11", 2);
+    // Restarting and stopping the agent cause no further notifications.
     scene.agent.restart().unwrap();
     scene.agent.stop().unwrap();
-    told("address-gained 192.168.56.11", 2);
-    told("address-lost 192.168.56.11", 1);
+    wait_for_event("address-gained 192.168.56.11", 2);
+    wait_for_event("address-lost 192.168.56.11", 1);
 }
 
 #[test]
-fn both_nodes_tell_of_an_address_that_moves() {
+fn the_old_and_the_new_owner_both_run_the_notify_program_when_a_vip_moves() {
     let dir = tempfile::tempdir().unwrap();
-    let (program, told) = notified(dir.path());
-    let options = cluster_options().args(["--notify", &program]);
-    let cluster = Cluster::start(Topology::nuc(), &options).unwrap();
-    let owner = failover::owner(&cluster);
-    let times = |node: &str, event: &str| told(&format!("{node} address-{event} {VIP}"));
-    wait("its owner has told", || times(&owner, "gained") > 0);
+    let (program, count_calls) = create_notify_script(dir.path());
+    let options = cluster_options().with_agent_args(["--notify", &program]);
+    let cluster = Cluster::start(Topology::three_nodes_five_pods(), &options).unwrap();
+    let owner = failover::wait_for_stable_owner(&cluster);
+    let times = |node: &str, event: &str| count_calls(&format!("{node} address-{event} {VIP}"));
+    wait_until("the owner has notified address-gained", || {
+        times(&owner, "gained") > 0
+    });
     let lost = times(&owner, "lost");
-    let gained = ["nuc01", "nuc02", "nuc03"].map(|it| (it, times(it, "gained")));
+    let gained = ["nuc01", "nuc02", "nuc03"].map(|node| (node, times(node, "gained")));
     cluster.agent(&owner).unwrap().stop().unwrap();
-    // An agent waits for what it has to tell before it ends.
+    // An agent completes its pending notifications before it exits.
     assert_eq!(times(&owner, "lost"), lost + 1);
-    let next = failover::owner(&cluster);
+    let next = failover::wait_for_stable_owner(&cluster);
     assert_ne!(next, owner);
-    wait("the next one has told", || {
+    wait_until("the new owner has notified address-gained", || {
         gained
             .iter()
-            .any(|(it, before)| *it == next && times(it, "gained") > *before)
+            .any(|(node, before)| *node == next && times(node, "gained") > *before)
     });
 }

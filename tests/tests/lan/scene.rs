@@ -1,4 +1,5 @@
-//! A lab with the agent on nuc01, and the questions that all scenarios ask.
+//! The shared test fixture, a lab with one agent on nuc01, and the queries and assertions that most
+//! tests use.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,118 +10,128 @@ use std::{
 };
 
 use naru_lab::{
-    Agent, AgentOptions, Answer, Client, ClusterOptions, Connection, Endpoint, HeldOpen, Lab,
-    Manifests, PodKind, PodRoutes, ServiceSpec, TUNNEL, Tally, Topology, UPLINK,
+    Agent, AgentOptions, Client, ClusterOptions, ConnectionStatus, Endpoint, Lab,
+    LongLivedConnections, Manifests, PodKind, PodResponse, PodRoutes, RequestStats, ServiceSpec,
+    TUNNEL, Topology, UPLINK,
 };
-pub use naru_lab::{NetNs, PodSpec, tutorial_services as services, until};
-pub use naru_tests::naru;
+pub use naru_lab::{NetNs, PodSpec, retry_until_ok, tutorial_services as services};
+pub use naru_tests::naru_binary;
 use serde_json::Value;
 
 use crate::probe;
 
-/// Where the agent runs.
+/// The name of the node that runs the agent.
 pub const NODE: &str = "nuc01";
 pub const NODE_ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 168, 56, 101);
-/// What it is to the pods of other nodes where those are behind VXLAN.
+/// The address of the node's VXLAN device, which is the SNAT address towards pods behind the
+/// tunnel.
 pub const TUNNEL_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 244, 1, 0);
 pub const CLIENT_ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 168, 56, 1);
 pub const VIP: Ipv4Addr = Ipv4Addr::new(192, 168, 56, 11);
-/// Where clients find [`services`] over HTTP.
+/// The HTTP URL of the VIP of [`services`].
 pub const URL: &str = "http://192.168.56.11/";
-/// The first of them, as agents list it.
-pub const SERVICE: &str = "default/nest-server:80";
-/// How long anything may take that is waited for. A loaded machine is slow; what is
-/// meant to be quick is measured by its own test.
-pub const PATIENCE: Duration = Duration::from_secs(15);
-/// The same for an agent to start, which the kernel's verifier takes seconds of a core for.
-pub const START: Duration = Duration::from_secs(60);
+/// The name of the TCP Service in [`services`], as the agent lists it.
+pub const TCP_SERVICE: &str = "default/nest-server:80";
+/// The default timeout of [`wait_until`]. It is generous because test machines are loaded; latency
+/// requirements have their own tests.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(15);
+/// The timeout for an agent to start. The BPF verifier alone takes several seconds of CPU time.
+pub const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A running lab. The agent ends before the lab does.
+/// A running lab with one agent and its manifests. The field order drops the agent before the lab.
 pub struct Scene {
     pub agent: Agent,
     pub manifests: Manifests,
     pub lab: Lab,
 }
 
-/// A lab without an agent, with the manifests of [`services`] for all its pods.
-pub fn set_up(topology: Topology) -> (Lab, Manifests) {
+/// Builds a lab without an agent, and writes the manifests of [`services`] with all pods as
+/// endpoints.
+pub fn build_lab(topology: Topology) -> (Lab, Manifests) {
     let lab = Lab::build(topology).unwrap();
     let manifests = Manifests::create(lab.dir().join("manifests")).unwrap();
     for service in services() {
-        manifests.service(&service).unwrap();
-        manifests.endpoints(&service, &lab.topology().pods).unwrap();
+        manifests.write_service(&service).unwrap();
+        manifests
+            .write_endpoints(&service, &lab.topology().pods)
+            .unwrap();
     }
     (lab, manifests)
 }
 
-/// The class room with so many pods.
-pub fn class_room(pods: usize) -> Topology {
-    let mut topology = Topology::nuc_without_pods();
+/// Returns the default three-node topology with the given number of `nest-server` pods.
+pub fn topology_with_pods(pods: usize) -> Topology {
+    let mut topology = Topology::three_nodes_no_pods();
     topology.add_pods("nest-server", PodKind::Echo, 3000, pods);
     topology
 }
 
-/// Memory for a quarter of a million flows is most of what an agent's maps take to make.
-const FEW_FLOWS: [&str; 2] = ["--max-flows", "16384"];
+/// Agent flags for a small flow table. Allocating the default of about 250,000 flows takes most of
+/// the time of creating the maps.
+const SMALL_FLOW_TABLE_ARGS: [&str; 2] = ["--max-flows", "16384"];
 
-pub fn options(manifests: &Manifests) -> AgentOptions {
-    AgentOptions::new(naru())
-        .manifests(manifests)
-        .args(FEW_FLOWS)
+pub fn agent_options(manifests: &Manifests) -> AgentOptions {
+    AgentOptions::new(naru_binary())
+        .with_manifests(manifests)
+        .args(SMALL_FLOW_TABLE_ARGS)
 }
 
 pub fn cluster_options() -> ClusterOptions {
-    ClusterOptions::new(naru()).args(FEW_FLOWS)
+    ClusterOptions::new(naru_binary()).with_agent_args(SMALL_FLOW_TABLE_ARGS)
 }
 
 impl Scene {
-    /// The class room with [`services`] in force.
+    /// Starts the default scene: three nodes, five pods, and an agent that serves [`services`].
     pub fn new() -> Self {
-        Self::with(Topology::nuc(), &[])
+        Self::with_topology(Topology::three_nodes_five_pods(), &[])
     }
 
-    /// Another topology, with further arguments for the agent.
-    pub fn with(topology: Topology, args: &[&str]) -> Self {
-        let (lab, manifests) = set_up(topology);
-        Self::start(lab, manifests, args)
+    /// Starts a scene with the given topology and extra agent arguments.
+    pub fn with_topology(topology: Topology, args: &[&str]) -> Self {
+        let (lab, manifests) = build_lab(topology);
+        Self::start_agent(lab, manifests, args)
     }
 
-    /// A lab that is there.
-    pub fn start(lab: Lab, manifests: Manifests, args: &[&str]) -> Self {
+    /// Starts the agent in an existing lab.
+    pub fn start_agent(lab: Lab, manifests: Manifests, args: &[&str]) -> Self {
         Self {
-            agent: lab.agent(NODE, options(&manifests).args(args)).unwrap(),
+            agent: lab
+                .start_agent(NODE, agent_options(&manifests).args(args))
+                .unwrap(),
             manifests,
             lab,
         }
     }
 
-    /// So many pods of each of these apps, and these pools; no service yet.
+    /// Starts a scene with `pods` pods for each of `apps`, the `pools` manifest unless it is empty,
+    /// and no Service yet.
     pub fn with_apps(apps: &[&str], pods: usize, pools: &str, args: &[&str]) -> Self {
-        let mut topology = Topology::nuc_without_pods();
+        let mut topology = Topology::three_nodes_no_pods();
         for app in apps {
             topology.add_pods(app, PodKind::Echo, 3000, pods);
         }
         let lab = Lab::build(topology).unwrap();
         let manifests = Manifests::create(lab.dir().join("manifests")).unwrap();
         if !pools.is_empty() {
-            manifests.write("pools.yaml", pools).unwrap();
+            manifests.write_file("pools.yaml", pools).unwrap();
         }
-        Self::start(lab, manifests, args)
+        Self::start_agent(lab, manifests, args)
     }
 
-    /// Pods behind VXLAN, with the agent on the uplink and on the tunnel.
+    /// Starts a scene whose remote pods are behind VXLAN, with the agent attached to the uplink and
+    /// the tunnel.
     pub fn with_vxlan(topology: Topology) -> Self {
         let args = ["--interface", UPLINK, "--interface", TUNNEL];
-        Self::with(topology.with_vxlan(), &args)
+        Self::with_topology(topology.with_vxlan(), &args)
     }
 
-    /// Starts the agent anew with these further arguments, as an upgrade does.
-    pub fn upgrade(&mut self, args: &[&str]) {
-        let options = options(&self.manifests).args(args);
+    /// Restarts the agent with these extra arguments, as an upgrade would.
+    pub fn restart_agent_with(&mut self, args: &[&str]) {
+        let options = agent_options(&self.manifests).args(args);
         self.agent.restart_with(options).unwrap();
     }
 
-    /// Where requests come from, as pods elsewhere see it.
+    /// Returns the source address that pods on other nodes see on requests.
     pub fn snat_address(&self) -> Ipv4Addr {
         match self.lab.topology().pod_routes {
             PodRoutes::Lan | PodRoutes::Router => NODE_ADDRESS,
@@ -136,148 +147,171 @@ impl Scene {
         self.lab.pod(name).spec()
     }
 
-    /// The pods on the agent's node, or elsewhere.
-    pub fn by(&self, local: bool) -> Vec<PodSpec> {
+    /// Returns the pods on the agent's node if `local` is true, and the pods on other nodes
+    /// otherwise.
+    pub fn pods_by_locality(&self, local: bool) -> Vec<PodSpec> {
         let pods = self.pods().iter().cloned();
         pods.filter(|pod| (pod.node == NODE) == local).collect()
     }
 
-    /// The first one there.
-    pub fn first(&self, local: bool) -> PodSpec {
-        self.by(local).remove(0)
+    /// Returns the first pod on the agent's node if `local` is true, and the first remote pod
+    /// otherwise.
+    pub fn first_pod(&self, local: bool) -> PodSpec {
+        self.pods_by_locality(local).remove(0)
     }
 
-    /// The namespace of the agent's node.
+    /// Returns the network namespace of the agent's node.
     pub fn node(&self) -> &NetNs {
-        self.lab.node(NODE)
+        self.lab.netns(NODE)
     }
 
     pub fn client(&self) -> Client {
         self.lab.client()
     }
 
-    /// So many requests, all of which must be answered; how often by which pod.
-    pub fn answers(&self, count: usize) -> BTreeMap<String, u64> {
-        answers(&self.lab, URL, count)
+    /// Sends `count` HTTP requests to the VIP and asserts that all succeed. Returns the number of
+    /// responses per pod.
+    pub fn count_responses(&self, count: usize) -> BTreeMap<String, u64> {
+        count_responses(&self.lab, URL, count)
     }
 
-    /// So many connections that stay open, with a line now and then.
-    pub fn open(&self, count: usize) -> HeldOpen {
-        HeldOpen::open(self.lab.node("client"), probe::at(VIP, 80), count).unwrap()
+    /// Opens `count` long-lived connections to the VIP, on which the pods periodically send a line.
+    pub fn hold_connections(&self, count: usize) -> LongLivedConnections {
+        LongLivedConnections::open(self.lab.netns("client"), probe::socket_addr(VIP, 80), count)
+            .unwrap()
     }
 
-    /// A connection of the client to the virtual IP.
+    /// Opens a TCP connection from the client to the VIP.
     pub fn connect(&self) -> TcpStream {
-        probe::connect(self.lab.node("client"), 0, probe::at(VIP, 80)).unwrap()
+        probe::connect(self.lab.netns("client"), 0, probe::socket_addr(VIP, 80)).unwrap()
     }
 
-    /// Who answers there datagrams from these ports of the client.
-    pub fn ask_from(&self, ports: Range<u16>) -> Vec<String> {
-        probe::ask_from(self.lab.node("client"), ports, probe::at(VIP, 80))
+    /// Sends a UDP query to the VIP from each of the client's `ports`. Returns the names of the
+    /// responding pods.
+    pub fn udp_responders(&self, ports: Range<u16>) -> Vec<String> {
+        probe::udp_responders(self.lab.netns("client"), ports, probe::socket_addr(VIP, 80))
     }
 
-    /// Who answers there on connections from these ports of the client.
-    pub fn who_from(&self, ports: Range<u16>) -> Vec<String> {
-        probe::who_from(self.lab.node("client"), ports, probe::at(VIP, 80))
+    /// Connects to the VIP from each of the client's `ports`. Returns the names of the responding
+    /// pods.
+    pub fn tcp_responders(&self, ports: Range<u16>) -> Vec<String> {
+        probe::tcp_responders(self.lab.netns("client"), ports, probe::socket_addr(VIP, 80))
     }
 
-    /// Writes a service with the pods of the same name behind it.
-    pub fn expose(&self, service: &ServiceSpec) {
-        expose(&self.lab, &self.manifests, service);
+    /// Writes the manifest of a Service, with the pods of the app of the same name as its
+    /// endpoints.
+    pub fn expose_service(&self, service: &ServiceSpec) {
+        expose_service(&self.lab, &self.manifests, service);
     }
 
-    /// Changes the endpoints of both services, and waits until that is in force.
+    /// Replaces the endpoints of both Services, and waits until the agent has applied the change.
     pub fn set_endpoints<E: Into<Endpoint>>(&self, endpoints: impl IntoIterator<Item = E>) {
         let endpoints: Vec<Endpoint> = endpoints.into_iter().map(Into::into).collect();
         for service in services() {
             let endpoints = endpoints.iter().cloned();
-            self.manifests.endpoints(&service, endpoints).unwrap();
+            self.manifests.write_endpoints(&service, endpoints).unwrap();
         }
         let state = |endpoint: &Endpoint| {
-            let word = if endpoint.ready { "ready" } else { "draining" };
-            (endpoint.address.to_string(), word.to_owned())
+            let condition = if endpoint.ready { "ready" } else { "draining" };
+            (endpoint.address.to_string(), condition.to_owned())
         };
-        let wanted = endpoints.iter().flat_map(|it| [state(it), state(it)]);
-        let mut wanted: Vec<_> = wanted.collect();
-        wanted.sort();
-        wait("the endpoints are in force", || {
-            let backends = self.json("backends");
-            let now = rows(&backends).iter().map(|row| {
-                let address: SocketAddr = text(row, "address").parse().unwrap();
-                (address.ip().to_string(), text(row, "condition").to_owned())
+        let expected = endpoints
+            .iter()
+            .flat_map(|endpoint| [state(endpoint), state(endpoint)]);
+        let mut expected: Vec<_> = expected.collect();
+        expected.sort();
+        wait_until("the endpoints are applied", || {
+            let backends = self.cli_json("backends");
+            let actual = json_rows(&backends).iter().map(|row| {
+                let address: SocketAddr = string_field(row, "address").parse().unwrap();
+                (
+                    address.ip().to_string(),
+                    string_field(row, "condition").to_owned(),
+                )
             });
-            let mut now: Vec<_> = now.collect();
-            now.sort();
-            now == wanted
+            let mut actual: Vec<_> = actual.collect();
+            actual.sort();
+            actual == expected
         });
     }
 
-    /// Changes both services alike, until the agent lists what is new of them.
-    pub fn change(&self, how: impl Fn(ServiceSpec) -> ServiceSpec, so: impl Fn(&Value) -> bool) {
+    /// Rewrites both Services with `modify`, and waits until every row of `naru services` satisfies
+    /// `is_applied`.
+    pub fn update_services(
+        &self,
+        modify: impl Fn(ServiceSpec) -> ServiceSpec,
+        is_applied: impl Fn(&Value) -> bool,
+    ) {
         for service in services() {
-            self.manifests.service(&how(service)).unwrap();
+            self.manifests.write_service(&modify(service)).unwrap();
         }
-        wait("the changed services are in force", || {
-            rows(&self.json("services")).iter().all(&so)
+        wait_until("the changed Services are applied", || {
+            json_rows(&self.cli_json("services"))
+                .iter()
+                .all(&is_applied)
         });
     }
 
-    /// What `naru` says to these words, as a program reads it.
-    pub fn json(&self, words: &str) -> Value {
-        json(&self.agent, words)
+    /// Runs `naru` with the space-separated `args` and returns its JSON output.
+    pub fn cli_json(&self, args: &str) -> Value {
+        cli_json(&self.agent, args)
     }
 
-    /// The same for people.
-    pub fn says(&self, words: &str) -> String {
-        let words: Vec<&str> = words.split(' ').collect();
-        self.agent.cli(&words).unwrap()
+    /// Runs `naru` with the space-separated `args` and returns its human-readable output.
+    pub fn cli_text(&self, args: &str) -> String {
+        let args: Vec<&str> = args.split(' ').collect();
+        self.agent.run_cli(&args).unwrap()
     }
 
     pub fn status(&self) -> Value {
-        self.json("status")
+        self.cli_json("status")
     }
 
-    /// The addresses that the agent announces.
-    pub fn announced(&self) -> Vec<String> {
+    /// Returns the VIPs that the agent announces.
+    pub fn announced_vips(&self) -> Vec<String> {
         let status = self.status();
-        let announced = rows(&status["announced"]).iter();
-        announced.map(|it| text(it, "vip").to_owned()).collect()
+        let announced = json_rows(&status["announced"]).iter();
+        announced
+            .map(|row| string_field(row, "vip").to_owned())
+            .collect()
     }
 
-    /// Packets that left the program in this way at this hook.
-    pub fn verdict(&self, hook: &str, verdict: &str) -> u64 {
+    /// Returns the number of packets that got this verdict at this hook.
+    pub fn verdict_count(&self, hook: &str, verdict: &str) -> u64 {
         let status = self.status();
-        let mut counts = rows(&status["verdicts"]).iter();
-        let count = counts.find(|it| it["hook"] == hook && it["verdict"] == verdict);
-        count.map_or(0, |it| it["packets"].as_u64().unwrap())
+        let mut counts = json_rows(&status["verdicts"]).iter();
+        let count = counts.find(|row| row["hook"] == hook && row["verdict"] == verdict);
+        count.map_or(0, |row| row["packets"].as_u64().unwrap())
     }
 }
 
-/// What `naru` says to these words of an agent, as a program reads it.
-pub fn json(agent: &Agent, words: &str) -> Value {
-    let words: Vec<&str> = words.split(' ').collect();
-    agent.json(&words).unwrap()
+/// Runs `naru` with the space-separated `args` against `agent` and returns its JSON output.
+pub fn cli_json(agent: &Agent, args: &str) -> Value {
+    let args: Vec<&str> = args.split(' ').collect();
+    agent.run_cli_json(&args).unwrap()
 }
 
-/// Writes a service with the pods of the same name behind it.
-pub fn expose(lab: &Lab, manifests: &Manifests, service: &ServiceSpec) {
-    let pods = lab.topology().pods_of(&service.name);
-    manifests.endpoints(service, pods).unwrap();
-    manifests.service(service).unwrap();
+/// Writes the manifest of a Service, with the pods of the app of the same name as its endpoints.
+pub fn expose_service(lab: &Lab, manifests: &Manifests, service: &ServiceSpec) {
+    let pods = lab.topology().pods_of_app(&service.name);
+    manifests.write_endpoints(service, pods).unwrap();
+    manifests.write_service(service).unwrap();
 }
 
-/// So many requests of the client, all of which must be answered; how often by which pod.
+/// Sends `count` HTTP requests from the client and asserts that all succeed. Returns the number of
+/// responses per pod.
 #[track_caller]
-pub fn answers(lab: &Lab, url: &str, count: usize) -> BTreeMap<String, u64> {
-    let tally = Tally::of(&lab.client().many(url, count).unwrap());
+pub fn count_responses(lab: &Lab, url: &str, count: usize) -> BTreeMap<String, u64> {
+    let tally = RequestStats::from_results(&lab.client().get_many(url, count).unwrap());
     assert_eq!(tally.failed, 0, "{url}: {:?}", tally.failures);
-    tally.by_pod
+    tally.responses_by_pod
 }
 
-/// A `naru` command with directories of its own, in the namespace of a node.
-pub fn naru_on(lab: &Lab, node: &str, args: &[&str]) -> Command {
-    let mut command = lab.node(node).command(naru());
-    // The lab removes whatever carries its id.
+/// Builds a `naru` command that runs in a node's network namespace, with its own pin and state
+/// directories.
+pub fn naru_command(lab: &Lab, node: &str, args: &[&str]) -> Command {
+    let mut command = lab.netns(node).command(naru_binary());
+    // The lab's teardown removes every pin directory whose name contains the lab's ID.
     let pins = format!("/sys/fs/bpf/naru-lab-{}-by-hand", lab.id());
     let state = lab.dir().join("by-hand");
     command.args(args).args(["--pin-dir", &pins, "--state-dir"]);
@@ -285,79 +319,93 @@ pub fn naru_on(lab: &Lab, node: &str, args: &[&str]) -> Command {
     command
 }
 
-/// Waits until something is so.
+/// Waits until `condition` holds and returns the elapsed time. Panics after [`WAIT_TIMEOUT`].
 #[track_caller]
-pub fn wait(what: &str, so: impl FnMut() -> bool) -> Duration {
-    wait_for(PATIENCE, what, so)
+pub fn wait_until(description: &str, condition: impl FnMut() -> bool) -> Duration {
+    wait_with_timeout(WAIT_TIMEOUT, description, condition)
 }
 
-/// The same with another patience.
+/// Waits until `condition` holds and returns the elapsed time. Panics after `timeout`.
 #[track_caller]
-pub fn wait_for(patience: Duration, what: &str, mut so: impl FnMut() -> bool) -> Duration {
+pub fn wait_with_timeout(
+    timeout: Duration,
+    description: &str,
+    mut condition: impl FnMut() -> bool,
+) -> Duration {
     let began = Instant::now();
-    let waited = until(patience, || so().then_some(()).ok_or(()));
-    assert!(waited.is_ok(), "after {patience:?} not: {what}");
+    let waited = retry_until_ok(timeout, || condition().then_some(()).ok_or(()));
+    assert!(
+        waited.is_ok(),
+        "timed out after {timeout:?} waiting until {description}"
+    );
     began.elapsed()
 }
 
-pub fn rows(value: &Value) -> &[Value] {
+pub fn json_rows(value: &Value) -> &[Value] {
     value.as_array().expect("a list")
 }
 
-/// The row of a list whose field is this.
+/// Returns the first object in a JSON array whose `field` equals `value`. Panics if there is none.
 #[track_caller]
-pub fn row<'a>(list: &'a Value, field: &str, is: &str) -> &'a Value {
-    let row = rows(list).iter().find(|it| it[field] == is);
-    row.unwrap_or_else(|| panic!("no {field} {is} in {list:#}"))
+pub fn find_row<'a>(list: &'a Value, field: &str, value: &str) -> &'a Value {
+    let row = json_rows(list).iter().find(|row| row[field] == value);
+    row.unwrap_or_else(|| panic!("no {field} {value} in {list:#}"))
 }
 
 #[track_caller]
-pub fn text<'a>(row: &'a Value, field: &str) -> &'a str {
+pub fn string_field<'a>(row: &'a Value, field: &str) -> &'a str {
     let text = row[field].as_str();
     text.unwrap_or_else(|| panic!("no {field} in {row}"))
 }
 
-/// Asserts that a text has these words.
+/// Asserts that `output` contains all of `fragments` and no panic message.
 #[track_caller]
-pub fn assert_says(said: &str, words: &[&str]) {
-    for word in words {
-        assert!(said.contains(word), "no `{word}` in: {said}");
+pub fn assert_contains_all(output: &str, fragments: &[&str]) {
+    for fragment in fragments {
+        assert!(output.contains(fragment), "no `{fragment}` in: {output}");
     }
-    assert!(!said.contains("panicked"), "{said}");
+    assert!(!output.contains("panicked"), "{output}");
 }
 
-/// Asserts that lines go on coming on connections that stay open, but for those of some pods.
+/// Asserts that data keeps arriving on all held connections, except on those to `excluded_pods`.
 #[track_caller]
-pub fn assert_alive(open: &HeldOpen, but: &[String]) {
-    let before = open.so_far();
-    wait("a line comes on each open connection", || {
-        let now = open.so_far();
+pub fn assert_connections_alive(connections: &LongLivedConnections, excluded_pods: &[String]) {
+    let before = connections.snapshot();
+    wait_until("data arrives on each held connection", || {
+        let now = connections.snapshot();
         let mut pairs = before.iter().zip(&now);
-        pairs.all(|(before, now): (&Connection, &Connection)| {
-            let excused = but.contains(&now.pod);
-            assert!(excused || now.ended.is_none(), "{now:?}");
-            excused || now.bytes > before.bytes
+        pairs.all(|(before, now): (&ConnectionStatus, &ConnectionStatus)| {
+            let is_excluded = excluded_pods.contains(&now.pod);
+            assert!(is_excluded || now.close_reason.is_none(), "{now:?}");
+            is_excluded || now.bytes_received > before.bytes_received
         })
     });
 }
 
-/// The names of the pods that answered, in order.
-pub fn order(answers: Vec<naru_lab::Result<Answer>>) -> Vec<String> {
-    answers.into_iter().map(|it| it.unwrap().pod).collect()
+/// Returns the names of the responding pods, in request order.
+pub fn responder_names(answers: Vec<naru_lab::Result<PodResponse>>) -> Vec<String> {
+    answers
+        .into_iter()
+        .map(|answer| answer.unwrap().pod)
+        .collect()
 }
 
-/// Asserts that every pod is named exactly twice, in turn.
+/// Asserts that `order` consists of two identical round-robin cycles over `pods`.
 #[track_caller]
-pub fn assert_in_turn(order: &[String], pods: &[PodSpec]) {
+pub fn assert_round_robin(order: &[String], pods: &[PodSpec]) {
     let half = pods.len();
     assert_eq!(order.len(), 2 * half);
-    assert_eq!(order[..half], order[half..], "the same turn again");
-    assert_everyone(&order[..half], pods);
+    assert_eq!(
+        order[..half],
+        order[half..],
+        "the second cycle must repeat the first"
+    );
+    assert_same_pods(&order[..half], pods);
 }
 
-/// Asserts that the pods named are exactly these, whatever the order and how often.
+/// Asserts that `names` contains exactly the names of `pods`, ignoring order and duplicates.
 #[track_caller]
-pub fn assert_everyone<'a>(named: impl IntoIterator<Item = &'a String>, pods: &[PodSpec]) {
-    let named: BTreeSet<&String> = named.into_iter().collect();
-    assert_eq!(named, pods.iter().map(|pod| &pod.name).collect());
+pub fn assert_same_pods<'a>(names: impl IntoIterator<Item = &'a String>, pods: &[PodSpec]) {
+    let names: BTreeSet<&String> = names.into_iter().collect();
+    assert_eq!(names, pods.iter().map(|pod| &pod.name).collect());
 }

@@ -10,24 +10,25 @@ use naru_lab::{Algorithm, Lab, Manifests, PodSpec, ServiceSpec};
 use crate::{
     probe,
     scene::{
-        NODE, NODE_ADDRESS, NetNs, Scene, TUNNEL_ADDRESS, VIP, class_room, services, set_up, wait,
+        NODE, NODE_ADDRESS, NetNs, Scene, TUNNEL_ADDRESS, VIP, build_lab, services,
+        topology_with_pods, wait_until,
     },
 };
 
 const NODE_PORT: u16 = 30_080;
 /// A port that only netfilter serves.
 const NETFILTER_PORT: u16 = 8_000;
-/// Few enough ports that Naru and netfilter must meet.
-const FEW_PORTS: &str = "40000-40019";
+/// A port range so small that Naru's and netfilter's SNAT ports must collide.
+const SNAT_PORT_RANGE: &str = "40000-40019";
 
 /// Returns the address of a pod's server.
-fn server(pod: &PodSpec) -> SocketAddr {
-    probe::at(pod.address, 3000)
+fn server_address(pod: &PodSpec) -> SocketAddr {
+    probe::socket_addr(pod.address, 3000)
 }
 
 /// Installs rules like kube-proxy's, which send `matching` packets to a pod and masquerade them.
 fn install_dnat(node: &NetNs, matching: &str, pod: &PodSpec, masquerade: &str) {
-    let target = server(pod);
+    let target = server_address(pod);
     let rules = format!(
         "table ip proxy {{
             chain pre {{ type nat hook prerouting priority -100; {matching} dnat to {target}; }}
@@ -35,11 +36,11 @@ fn install_dnat(node: &NetNs, matching: &str, pod: &PodSpec, masquerade: &str) {
             chain forward {{ type filter hook forward priority 0; ct state invalid drop; }}
         }}\n"
     );
-    node.feed("nft", &["-f", "-"], &rules).unwrap();
+    node.run_with_stdin("nft", &["-f", "-"], &rules).unwrap();
 }
 
-/// Opens connections from these ports, each of which has been answered once.
-fn open(machine: &NetNs, ports: Range<u16>, to: SocketAddr) -> Vec<TcpStream> {
+/// Opens a connection from each of `ports`, and asserts that each gets a response.
+fn open_connections(machine: &NetNs, ports: Range<u16>, to: SocketAddr) -> Vec<TcpStream> {
     let connect = |port| probe::connect(machine, port, to).unwrap();
     let mut streams: Vec<_> = ports.map(connect).collect();
     assert_answered(&mut streams);
@@ -49,18 +50,18 @@ fn open(machine: &NetNs, ports: Range<u16>, to: SocketAddr) -> Vec<TcpStream> {
 #[track_caller]
 fn assert_answered(streams: &mut [TcpStream]) {
     for stream in streams {
-        let answer = probe::who(stream);
+        let answer = probe::query_pod_name(stream);
         assert!(answer.is_ok(), "{:?}: {answer:?}", stream.local_addr());
     }
 }
 
-/// Builds a lab whose Services have one pod, on another node than the agent's.
-fn with_remote_pod(
+/// Builds a lab whose Services have a single endpoint, on a node other than the agent's.
+fn build_lab_with_remote_pod(
     vxlan: bool,
     change: fn(ServiceSpec) -> ServiceSpec,
 ) -> (Lab, Manifests, PodSpec) {
-    let topology = class_room(2);
-    let (lab, manifests) = set_up(if vxlan {
+    let topology = topology_with_pods(2);
+    let (lab, manifests) = build_lab(if vxlan {
         topology.with_vxlan()
     } else {
         topology
@@ -68,48 +69,54 @@ fn with_remote_pod(
     let mut pods = lab.topology().pods.iter();
     let pod = pods.find(|pod| pod.node != NODE).unwrap().clone();
     for service in services().map(change) {
-        manifests.service(&service).unwrap();
-        manifests.endpoints(&service, [&pod]).unwrap();
+        manifests.write_service(&service).unwrap();
+        manifests.write_endpoints(&service, [&pod]).unwrap();
     }
     (lab, manifests, pod)
 }
 
 #[test]
-fn the_nodes_connections_from_a_node_ports_number_get_their_replies() {
-    let (lab, manifests, pod) = with_remote_pod(false, |service| service.on_node(NODE_PORT));
+fn host_connections_whose_source_port_equals_a_node_port_get_their_replies() {
+    let (lab, manifests, pod) =
+        build_lab_with_remote_pod(false, |service| service.with_node_port(NODE_PORT));
     let port = NODE_PORT..NODE_PORT + 1;
-    let mut older = open(lab.node(NODE), port, server(&pod));
-    let scene = Scene::start(lab, manifests, &[]);
+    let mut older = open_connections(lab.netns(NODE), port, server_address(&pod));
+    let scene = Scene::start_agent(lab, manifests, &[]);
     assert_answered(&mut older);
-    let answer = probe::ask(scene.node(), NODE_PORT, server(&pod));
+    let answer = probe::query_udp(scene.node(), NODE_PORT, server_address(&pod));
     assert_eq!(answer.unwrap().trim(), pod.name);
-    let client = scene.lab.node("client");
-    open(client, 20_000..20_002, probe::at(NODE_ADDRESS, NODE_PORT));
+    let client = scene.lab.netns("client");
+    open_connections(
+        client,
+        20_000..20_002,
+        probe::socket_addr(NODE_ADDRESS, NODE_PORT),
+    );
     probe::assert_echoes(older, 1 << 20);
 }
 
 #[test]
-fn masqueraded_connections_and_nat_flows_share_ports() {
-    share_ports(false);
+fn netfilter_masquerading_and_naru_snat_share_a_port_range_without_conflicts() {
+    assert_snat_ports_are_shared(false);
 }
 
 #[test]
-fn masqueraded_connections_and_nat_flows_share_ports_behind_a_tunnel() {
-    share_ports(true);
+fn netfilter_masquerading_and_naru_snat_share_a_port_range_over_vxlan() {
+    assert_snat_ports_are_shared(true);
 }
 
-/// Netfilter and Naru use the same 20 ports towards one pod, for 27 connections.
-fn share_ports(vxlan: bool) {
-    let (lab, manifests, pod) = with_remote_pod(vxlan, |service| service);
+/// Asserts that 27 connections to one pod all work while netfilter and Naru allocate from the same
+/// 20 SNAT ports.
+fn assert_snat_ports_are_shared(vxlan: bool) {
+    let (lab, manifests, pod) = build_lab_with_remote_pod(vxlan, |service| service);
     let matching = format!("tcp dport {NETFILTER_PORT}");
-    let ports = format!("to :{FEW_PORTS} fully-random");
-    install_dnat(lab.node(NODE), &matching, &pod, &ports);
+    let ports = format!("to :{SNAT_PORT_RANGE} fully-random");
+    install_dnat(lab.netns(NODE), &matching, &pod, &ports);
     let (client, netfilter) = (
-        lab.node("client").clone(),
-        probe::at(NODE_ADDRESS, NETFILTER_PORT),
+        lab.netns("client").clone(),
+        probe::socket_addr(NODE_ADDRESS, NETFILTER_PORT),
     );
-    let mut streams = open(&client, 20_000..20_010, netfilter);
-    let mut args = vec!["--snat-ports", FEW_PORTS];
+    let mut streams = open_connections(&client, 20_000..20_010, netfilter);
+    let mut args = vec!["--snat-ports", SNAT_PORT_RANGE];
     if vxlan {
         args.extend([
             "--interface",
@@ -118,16 +125,24 @@ fn share_ports(vxlan: bool) {
             naru_lab::TUNNEL,
         ]);
     }
-    let mut scene = Scene::start(lab, manifests, &args);
-    wait("the address is announced", || !scene.announced().is_empty());
-    streams.extend(open(&client, 20_010..20_019, probe::at(VIP, 80)));
-    // Netfilter believes that the ports of those flows are free.
-    streams.extend(open(&client, 20_020..20_028, netfilter));
+    let mut scene = Scene::start_agent(lab, manifests, &args);
+    wait_until("the address is announced", || {
+        !scene.announced_vips().is_empty()
+    });
+    streams.extend(open_connections(
+        &client,
+        20_010..20_019,
+        probe::socket_addr(VIP, 80),
+    ));
+    // Netfilter does not know Naru's flows, so it considers their ports free.
+    streams.extend(open_connections(&client, 20_020..20_028, netfilter));
     assert_answered(&mut streams);
 
-    scene.upgrade(&args);
+    scene.restart_agent_with(&args);
     let source = if vxlan { TUNNEL_ADDRESS } else { NODE_ADDRESS };
-    let seen = streams.iter_mut().map(|stream| probe::seen_as(stream).1);
+    let seen = streams
+        .iter_mut()
+        .map(|stream| probe::query_pod_and_source(stream).1);
     let seen: Vec<_> = seen.collect();
     assert!(seen.iter().all(|seen| seen.ip() == source), "{seen:?}");
     let translated = |seen: &SocketAddr| !(40_000..40_020).contains(&seen.port());
@@ -137,10 +152,15 @@ fn share_ports(vxlan: bool) {
 }
 
 #[test]
-fn connections_that_netfilter_carries_survive_when_naru_takes_over() {
-    let by_maglev = |service: ServiceSpec| service.by(Algorithm::Maglev).on_node(NODE_PORT);
-    let (lab, manifests, pod) = with_remote_pod(false, by_maglev);
-    // Naru knows another pod than netfilter, so that it cannot guess right.
+fn existing_netfilter_dnat_connections_survive_when_naru_takes_over() {
+    let by_maglev = |service: ServiceSpec| {
+        service
+            .with_algorithm(Algorithm::Maglev)
+            .with_node_port(NODE_PORT)
+    };
+    let (lab, manifests, pod) = build_lab_with_remote_pod(false, by_maglev);
+    // Give Naru a different backend than netfilter's, so that it cannot pick the right one by
+    // chance.
     let local: Vec<_> = lab
         .topology()
         .pods
@@ -148,32 +168,39 @@ fn connections_that_netfilter_carries_survive_when_naru_takes_over() {
         .filter(|pod| pod.node == NODE)
         .collect();
     for service in services() {
-        manifests.endpoints(&service, local.clone()).unwrap();
+        manifests.write_endpoints(&service, local.clone()).unwrap();
     }
     let local = local[0].name.clone();
     let matching = format!("ip daddr {{ {VIP}, {NODE_ADDRESS} }} tcp dport {{ 80, {NODE_PORT} }}");
-    install_dnat(lab.node(NODE), &matching, &pod, "fully-random");
-    let client = lab.node("client").clone();
+    install_dnat(lab.netns(NODE), &matching, &pod, "fully-random");
+    let client = lab.netns("client").clone();
     client
-        .ip(&format!("route add {VIP} via {NODE_ADDRESS}"))
+        .run_ip_batch(&format!("route add {VIP} via {NODE_ADDRESS}"))
         .unwrap();
-    let frontends = [probe::at(VIP, 80), probe::at(NODE_ADDRESS, NODE_PORT)];
+    let frontends = [
+        probe::socket_addr(VIP, 80),
+        probe::socket_addr(NODE_ADDRESS, NODE_PORT),
+    ];
     let mut streams: Vec<_> = frontends
         .iter()
-        .flat_map(|to| open(&client, 50_000..50_005, *to))
+        .flat_map(|to| open_connections(&client, 50_000..50_005, *to))
         .collect();
 
-    let _scene = Scene::start(lab, manifests, &["--drain-window", "1"]);
+    let _scene = Scene::start_agent(lab, manifests, &["--drain-window", "1"]);
     for round in 0..15 {
         for stream in &mut streams {
-            assert_eq!(probe::who(stream).unwrap(), pod.name, "round {round}");
+            assert_eq!(
+                probe::query_pod_name(stream).unwrap(),
+                pod.name,
+                "round {round}"
+            );
         }
         // The fast path takes over when the drain window has passed.
         std::thread::sleep(std::time::Duration::from_millis(200));
     }
     for to in frontends {
         assert_eq!(
-            probe::who_from(&client, 20_000..20_001, to),
+            probe::tcp_responders(&client, 20_000..20_001, to),
             [local.as_str()]
         );
     }

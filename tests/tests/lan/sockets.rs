@@ -1,4 +1,4 @@
-//! Clients on the node itself and in its pods, by the virtual IP.
+//! Socket-level load balancing: clients on the node and in its pods connect to the VIP.
 
 use std::{
     fs,
@@ -10,37 +10,41 @@ use std::{
 use naru_lab::Endpoint;
 
 use crate::{
-    cgroup::Inside,
-    scene::{NODE, URL, VIP, assert_everyone, assert_in_turn, rows, text, wait},
+    cgroup::CgroupScene,
+    scene::{
+        NODE, URL, VIP, assert_round_robin, assert_same_pods, json_rows, string_field, wait_until,
+    },
 };
 
 #[test]
-fn the_node_and_its_pods_reach_the_address_in_turn_also_a_pod_of_the_service_itself() {
-    let inside = Inside::new();
-    let scene = &inside.scene;
-    // From a pod that is one of the five, one in five goes to itself.
-    for machine in &inside.machines() {
-        assert_in_turn(&inside.ten(machine, URL), scene.pods());
+fn the_node_and_its_pods_reach_the_vip_round_robin_including_hairpin_connections() {
+    let fixture = CgroupScene::new();
+    let scene = &fixture.scene;
+    // The client pod is one of the five backends, so every fifth connection goes to itself.
+    for machine in &fixture.node_and_pod() {
+        assert_round_robin(&fixture.curl_ten_times(machine, URL), scene.pods());
     }
-    // A socket of IPv6 speaks to it by the mapped address.
+    // An IPv6 socket reaches the VIP through its IPv4-mapped address.
     let mapped = format!("http://[::ffff:{VIP}]/");
-    assert_everyone(&inside.ten(scene.node(), &mapped), scene.pods());
-    // Who is outside of the cgroup is not served there.
-    let outside = scene.node().sh(&format!("curl -sS --max-time 1 {URL}"));
+    assert_same_pods(&fixture.curl_ten_times(scene.node(), &mapped), scene.pods());
+    // Processes outside the cgroup are not served.
+    let outside = scene
+        .node()
+        .run_shell(&format!("curl -sS --max-time 1 {URL}"));
     assert!(outside.is_err(), "{outside:?}");
 }
 
 #[test]
-fn source_ranges_hold_for_the_node_and_its_pods() {
-    let inside = Inside::new();
-    let scene = &inside.scene;
-    let [node, pod] = &inside.machines();
-    let admit = |ranges: &str| {
+fn source_ranges_also_apply_to_clients_on_the_node_and_in_its_pods() {
+    let fixture = CgroupScene::new();
+    let scene = &fixture.scene;
+    let [node, pod] = &fixture.node_and_pod();
+    let set_source_ranges = |ranges: &str| {
         let field = "loadBalancerSourceRanges";
         let count = ranges.split(',').count();
-        scene.change(
-            |service| service.with(field, &format!("[{ranges}]")),
-            |row| rows(&row["source_ranges"]).len() == count,
+        scene.update_services(
+            |service| service.with_spec_field(field, &format!("[{ranges}]")),
+            |row| json_rows(&row["source_ranges"]).len() == count,
         );
     };
     let curl = format!("curl -sS --max-time 1 {URL}");
@@ -48,26 +52,26 @@ fn source_ranges_hold_for_the_node_and_its_pods() {
         "python3 -c 'import socket; u = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); \
          u.settimeout(1); u.sendto(b\"who?\", (\"{VIP}\", 80)); u.recvfrom(99)'"
     );
-    admit("192.168.56.1/32");
+    set_source_ranges("192.168.56.1/32");
     for client in [node, pod] {
-        inside.shell(client, &curl).unwrap_err();
-        inside.shell(client, &datagram).unwrap_err();
+        fixture.run_shell(client, &curl).unwrap_err();
+        fixture.run_shell(client, &datagram).unwrap_err();
     }
-    scene.answers(3);
-    admit(&format!(
+    scene.count_responses(3);
+    set_source_ranges(&format!(
         "192.168.56.1/32, {}/32",
-        scene.first(true).address
+        scene.first_pod(true).address
     ));
-    inside.shell(pod, &curl).unwrap();
-    inside.shell(pod, &datagram).unwrap();
-    inside.shell(node, &curl).unwrap_err();
-    admit("0.0.0.0/0");
-    inside.shell(node, &curl).unwrap();
+    fixture.run_shell(pod, &curl).unwrap();
+    fixture.run_shell(pod, &datagram).unwrap();
+    fixture.run_shell(node, &curl).unwrap_err();
+    set_source_ranges("0.0.0.0/0");
+    fixture.run_shell(node, &curl).unwrap();
 }
 
 #[test]
-fn a_connection_is_said_to_be_to_the_address_and_is_to_the_pod() {
-    let inside = Inside::new();
+fn getpeername_and_recvfrom_report_the_vip_instead_of_the_pod_address() {
+    let fixture = CgroupScene::new();
     let program = format!(
         "import socket
 to = (\"{VIP}\", 80)
@@ -84,44 +88,45 @@ c = datagrams(); c.connect(to); c.send(b\"who?\"); print(c.recvfrom(99)[1][0])"
     );
     let frontend = format!("{VIP} 80");
     let mut expected = vec![frontend; 5];
-    // A socket's datagrams all go to one pod.
+    // All datagrams of one socket go to the same pod.
     expected.extend(["1".to_owned(), VIP.to_string()]);
-    assert_eq!(inside.python(inside.scene.node(), &program), expected);
+    assert_eq!(fixture.run_python(fixture.scene.node(), &program), expected);
 }
 
 #[test]
-fn sockets_go_on_without_the_agent_and_are_refused_without_a_backend() {
-    let mut inside = Inside::new();
-    let node = inside.scene.node().clone();
+fn socket_load_balancing_works_without_the_agent_and_refuses_without_backends() {
+    let mut fixture = CgroupScene::new();
+    let node = fixture.scene.node().clone();
     let curl = format!("curl -sS --max-time 3 {URL}");
-    inside.scene.agent.kill().unwrap();
-    inside.shell(&node, &curl).unwrap();
-    inside.scene.agent.restart().unwrap();
-    inside.shell(&node, &curl).unwrap();
-    inside.scene.set_endpoints::<Endpoint>([]);
-    // curl's "could not connect", at once: without the refusal nobody would answer.
+    fixture.scene.agent.kill().unwrap();
+    fixture.run_shell(&node, &curl).unwrap();
+    fixture.scene.agent.restart().unwrap();
+    fixture.run_shell(&node, &curl).unwrap();
+    fixture.scene.set_endpoints::<Endpoint>([]);
+    // curl exits with 7 (could not connect) immediately. Without the refusal it would time out.
     let began = Instant::now();
-    let refused = inside.shell(&node, &curl).unwrap_err().to_string();
+    let refused = fixture.run_shell(&node, &curl).unwrap_err().to_string();
     assert!(refused.contains("exit status: 7"), "{refused}");
     assert!(began.elapsed() < Duration::from_secs(1));
-    inside.scene.set_endpoints(inside.scene.pods());
-    inside.shell(&node, &curl).unwrap();
-    let status = inside.scene.status();
-    let path = inside.cgroup.path().display().to_string();
-    assert_eq!(text(&status, "cgroup"), path);
+    fixture.scene.set_endpoints(fixture.scene.pods());
+    fixture.run_shell(&node, &curl).unwrap();
+    let status = fixture.scene.status();
+    let path = fixture.cgroup.path().display().to_string();
+    assert_eq!(string_field(&status, "cgroup"), path);
 
-    // An agent that is told of no cgroup lets go of it, and so does `detach`.
-    inside.scene.upgrade(&[]);
-    assert!(inside.shell(&node, &curl).is_err());
-    inside.scene.upgrade(&["--cgroup", &path]);
-    inside.shell(&node, &curl).unwrap();
-    inside.scene.agent.detach().unwrap();
-    assert!(inside.shell(&node, &curl).is_err());
+    // Both a restart without `--cgroup` and `naru detach` remove the socket hooks.
+    fixture.scene.restart_agent_with(&[]);
+    assert!(fixture.run_shell(&node, &curl).is_err());
+    fixture.scene.restart_agent_with(&["--cgroup", &path]);
+    fixture.run_shell(&node, &curl).unwrap();
+    fixture.scene.agent.detach().unwrap();
+    assert!(fixture.run_shell(&node, &curl).is_err());
 }
 
-/// Connects a UDP socket to the address, and one to the pod that answers itself; writes
-/// the pod's name to `file`, and then says what becomes of both.
-fn connected(file: &Path, pods: &str) -> String {
+/// Returns a Python program that connects one UDP socket to the VIP and another directly to the
+/// responding pod. The program writes that pod's name to `file`, and then prints what happens to
+/// both sockets.
+fn connected_udp_script(file: &Path, pods: &str) -> String {
     format!(
         "import errno, socket, time
 pods = {{{pods}}}
@@ -146,40 +151,47 @@ print(ask(to(\"{VIP}\", 80)) == first, ask(direct) == first)",
 }
 
 #[test]
-fn a_datagram_socket_whose_pod_is_gone_is_destroyed_and_no_other() {
-    let inside = Inside::new();
-    let scene = &inside.scene;
+fn removing_a_backend_destroys_only_the_udp_sockets_connected_to_it_through_the_vip() {
+    let fixture = CgroupScene::new();
+    let scene = &fixture.scene;
     let pods = scene.pods().iter();
     let pods = pods.map(|pod| format!("\"{}\": \"{}\",", pod.name, pod.address));
     let pods: String = pods.collect();
-    for (machine, name) in inside.machines().iter().zip([NODE, "pod"]) {
+    for (machine, name) in fixture.node_and_pod().iter().zip([NODE, "pod"]) {
         scene.set_endpoints(scene.pods());
         let file = scene.lab.dir().join(format!("connected-{name}"));
-        let program = connected(&file, &pods);
-        let said = thread::scope(|scope| {
-            let client = scope.spawn(|| inside.python(machine, &program));
-            wait("it is connected", || {
-                fs::read(&file).is_ok_and(|it| !it.is_empty())
+        let program = connected_udp_script(&file, &pods);
+        let output = thread::scope(|scope| {
+            let client = scope.spawn(|| fixture.run_python(machine, &program));
+            wait_until("the client is connected", || {
+                fs::read(&file).is_ok_and(|content| !content.is_empty())
             });
             let pod = fs::read_to_string(&file).unwrap();
-            // It goes on serving whoever still asks it.
-            scene.set_endpoints(scene.pods().iter().filter(|it| it.name != pod));
+            // The removed pod keeps running and still answers direct queries.
+            scene.set_endpoints(
+                scene
+                    .pods()
+                    .iter()
+                    .filter(|candidate| candidate.name != pod),
+            );
             client.join().unwrap()
         });
-        // The one where it waits for an answer, the other where it sends.
+        // A destroyed socket fails with ECONNABORTED while receiving, or with EDESTADDRREQ when
+        // sending.
         let errors = ["ECONNABORTED", "EDESTADDRREQ"];
-        assert!(errors.contains(&&*said[0]), "{said:?}");
-        // Another pod by the address, the same directly.
-        assert_eq!(said[1], "False True");
+        assert!(errors.contains(&&*output[0]), "{output:?}");
+        // A new socket to the VIP reaches another pod, while the direct socket still reaches the
+        // same pod.
+        assert_eq!(output[1], "False True");
     }
 }
 
 #[test]
-fn a_datagram_socket_without_a_backend_is_refused_by_its_datagrams_and_then_closed() {
-    let inside = Inside::new();
-    let scene = &inside.scene;
+fn a_udp_socket_gets_econnrefused_without_backends_and_is_destroyed_when_they_return() {
+    let fixture = CgroupScene::new();
+    let scene = &fixture.scene;
     let file = scene.lab.dir().join("refused");
-    // As with kube-proxy: connecting succeeds, and the answer to a datagram is the refusal.
+    // As with kube-proxy, `connect` succeeds and each datagram is then refused.
     let program = format!(
         "import errno, socket, time
 to = (\"{VIP}\", 80)
@@ -201,19 +213,19 @@ s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); s.settimeout(3)
 s.connect(to); print(ask())",
         file.display()
     );
-    for machine in &inside.machines() {
+    for machine in &fixture.node_and_pod() {
         scene.set_endpoints::<Endpoint>([]);
-        let said = thread::scope(|scope| {
-            let client = scope.spawn(|| inside.python(machine, &program));
-            wait("it is refused", || file.exists());
+        let output = thread::scope(|scope| {
+            let client = scope.spawn(|| fixture.run_python(machine, &program));
+            wait_until("the datagrams are refused", || file.exists());
             scene.set_endpoints(scene.pods());
             client.join().unwrap()
         });
         fs::remove_file(&file).unwrap();
         let refused = [&*format!("{VIP} 80"), "ECONNREFUSED", "ECONNREFUSED"];
-        assert_eq!(said[..3], refused);
+        assert_eq!(output[..3], refused);
         let errors = ["ECONNABORTED", "EDESTADDRREQ"];
-        assert!(errors.contains(&&*said[3]), "{said:?}");
-        assert!(said[4].starts_with("nest-server"), "{said:?}");
+        assert!(errors.contains(&&*output[3]), "{output:?}");
+        assert!(output[4].starts_with("nest-server"), "{output:?}");
     }
 }

@@ -1,50 +1,53 @@
-//! The page for browsers that an agent serves beside its metrics.
+//! The HTML status page that the agent serves on its metrics port.
 
 use naru_lab::Endpoint;
 
-use crate::scene::{self, NODE_ADDRESS, Scene, services, wait};
+use crate::scene::{self, NODE_ADDRESS, Scene, services, wait_until};
 
 #[test]
-fn the_status_page_shows_names_as_text_and_needs_nothing_from_elsewhere() {
-    let at = format!("{NODE_ADDRESS}:7948");
-    let scene = Scene::with(scene::class_room(2), &["--metrics", &at]);
+fn the_status_page_escapes_html_in_names_and_loads_no_external_resources() {
+    let address = format!("{NODE_ADDRESS}:7948");
+    let scene = Scene::with_topology(scene::topology_with_pods(2), &["--metrics", &address]);
     let client = scene.client();
-    let curl = |words: &str| {
-        let words = format!("curl -sS {words}");
-        client.namespace().sh(&words).unwrap()
+    let curl = |args: &str| {
+        let args = format!("curl -sS {args}");
+        client.namespace().run_shell(&args).unwrap()
     };
     let mut pods: Vec<_> = scene.pods().iter().map(Endpoint::from).collect();
     // The second pod is remote. A local pod with another node's name would be unreachable.
     pods[1].node = "<img src=x onerror=alert(1)>".to_owned();
     pods[0].pod = "x'><script>alert(2)</script>".to_owned();
     scene.set_endpoints(pods);
-    let page = || curl(&format!("http://{at}/"));
-    let text = ["&lt;img src=x onerror=alert(1)&gt;", "x'&gt;&lt;script&gt;"];
-    wait("the names are there", || {
+    let page = || curl(&format!("http://{address}/"));
+    let escaped = ["&lt;img src=x onerror=alert(1)&gt;", "x'&gt;&lt;script&gt;"];
+    wait_until("the escaped names appear on the page", || {
         let page = page();
-        text.iter().all(|it| page.contains(it))
+        escaped.iter().all(|name| page.contains(name))
     });
 
     let page = page();
     for service in services() {
         assert!(page.contains(&service.name), "{}: {page}", service.name);
     }
-    let foreign = ["<img", "<script>alert", "src=\"", "@import", "url("];
-    let found: Vec<_> = foreign.iter().filter(|it| page.contains(**it)).collect();
+    let forbidden = ["<img", "<script>alert", "src=\"", "@import", "url("];
+    let found: Vec<_> = forbidden
+        .iter()
+        .filter(|fragment| page.contains(**fragment))
+        .collect();
     assert!(found.is_empty(), "{found:?}: {page}");
     let mut links = page.split("href=\"").skip(1);
-    let own = ["#", "/?", "data:"];
+    let local_prefixes = ["#", "/?", "data:"];
     assert!(
-        links.all(|link| own.iter().any(|it| link.starts_with(it))),
+        links.all(|link| local_prefixes.iter().any(|prefix| link.starts_with(prefix))),
         "{page}"
     );
 
-    let head = curl(&format!("--head http://{at}/"));
+    let head = curl(&format!("--head http://{address}/"));
     let policy = "content-security-policy: default-src 'none'; script-src 'sha256-";
     for header in ["HTTP/1.1 200", policy, "x-content-type-options: nosniff"] {
         assert!(head.contains(header), "{header}: {head}");
     }
-    // What was there before is as it was.
+    // `/metrics` still works, and other methods and paths are rejected.
     for (method, path, code) in [
         ("POST", "", "405"),
         ("DELETE", "", "405"),
@@ -52,7 +55,8 @@ fn the_status_page_shows_names_as_text_and_needs_nothing_from_elsewhere() {
         ("POST", "metrics", "405"),
         ("GET", "other", "404"),
     ] {
-        let asked = format!("-X {method} -m 2 -o /dev/null -w '%{{http_code}}' http://{at}/{path}");
-        assert_eq!(curl(&asked), code, "{method} /{path}");
+        let request =
+            format!("-X {method} -m 2 -o /dev/null -w '%{{http_code}}' http://{address}/{path}");
+        assert_eq!(curl(&request), code, "{method} /{path}");
     }
 }

@@ -1,4 +1,4 @@
-//! `naru top` on a terminal: what it leaves behind, however it ends.
+//! `naru top` restores the terminal however it exits.
 
 use std::{
     fs,
@@ -12,25 +12,25 @@ use nix::{
     unistd::Pid,
 };
 
-use crate::scene::{SERVICE, Scene, naru, wait};
+use crate::scene::{Scene, TCP_SERVICE, naru_binary, wait_until};
 
-/// The way back from the screen that full-screen programs have to themselves.
-const LEFT: &str = "\u{1b}[?1049l";
+/// The escape sequence that leaves the terminal's alternate screen.
+const LEAVE_ALTERNATE_SCREEN: &str = "\u{1b}[?1049l";
 
-/// `naru top` on a terminal that `script` has made, and what that has shown so far.
-struct Terminal {
+/// `naru top` running on a pseudo-terminal created by `script`, which records the output in a file.
+struct TopSession {
     script: Child,
-    keys: ChildStdin,
-    top: Pid,
-    shown: PathBuf,
+    keyboard_input: ChildStdin,
+    top_pid: Pid,
+    output_file: PathBuf,
 }
 
-impl Terminal {
+impl TopSession {
     fn new(scene: &Scene) -> Self {
-        let shown = scene.lab.dir().join("terminal");
-        fs::write(&shown, "").unwrap();
-        // Without a size nothing is drawn.
-        let (naru, state) = (naru(), scene.agent.state_dir());
+        let output_file = scene.lab.dir().join("terminal");
+        fs::write(&output_file, "").unwrap();
+        // `naru top` draws nothing on a terminal without a size, hence the `stty` call.
+        let (naru, state) = (naru_binary(), scene.agent.state_dir());
         let top = format!(
             "exec {} top --state-dir {}",
             naru.display(),
@@ -39,56 +39,56 @@ impl Terminal {
         let command = format!("stty rows 24 cols 80; {top}");
         let mut script = Command::new("script");
         script.args(["--quiet", "--flush", "--return", "--command", &command]);
-        script.arg(&shown).stdin(Stdio::piped());
+        script.arg(&output_file).stdin(Stdio::piped());
         script.stdout(Stdio::null()).stderr(Stdio::null());
         let mut script = script.spawn().unwrap();
         let keys = script.stdin.take().unwrap();
-        wait("services are on the screen", || {
-            fs::read_to_string(&shown).is_ok_and(|it| it.contains(SERVICE))
+        wait_until("services are on the screen", || {
+            fs::read_to_string(&output_file).is_ok_and(|output| output.contains(TCP_SERVICE))
         });
         let id = script.id();
         let children = fs::read_to_string(format!("/proc/{id}/task/{id}/children")).unwrap();
         let top = Pid::from_raw(children.trim().parse().unwrap());
         Self {
             script,
-            keys,
-            top,
-            shown,
+            keyboard_input: keys,
+            top_pid: top,
+            output_file,
         }
     }
 
-    /// That it has ended by itself, without a complaint, and given the terminal back.
-    fn assert_ended(mut self, after: &str) {
+    /// Asserts that `naru top` exits successfully and leaves the alternate screen.
+    fn assert_clean_exit(mut self, after: &str) {
         assert!(self.script.wait().unwrap().success(), "after {after}");
-        let shown = fs::read_to_string(&self.shown).unwrap();
-        assert!(shown.contains(LEFT), "after {after}");
+        let shown = fs::read_to_string(&self.output_file).unwrap();
+        assert!(shown.contains(LEAVE_ALTERNATE_SCREEN), "after {after}");
     }
 }
 
-impl Drop for Terminal {
+impl Drop for TopSession {
     fn drop(&mut self) {
-        // Those that a failed test leaves.
+        // Kill the process in case a failed test left it running.
         let _ = self.script.kill();
         let _ = self.script.wait();
     }
 }
 
 #[test]
-fn top_gives_the_terminal_back_and_does_not_outlive_it() {
+fn top_restores_the_terminal_on_exit_and_exits_when_the_terminal_closes() {
     let scene = Scene::new();
-    let mut terminal = Terminal::new(&scene);
-    terminal.keys.write_all(b"q").unwrap();
-    terminal.assert_ended("q");
+    let mut terminal = TopSession::new(&scene);
+    terminal.keyboard_input.write_all(b"q").unwrap();
+    terminal.assert_clean_exit("q");
 
     for signal in [Signal::SIGTERM, Signal::SIGINT] {
-        let terminal = Terminal::new(&scene);
-        kill(terminal.top, signal).unwrap();
-        terminal.assert_ended(signal.as_str());
+        let terminal = TopSession::new(&scene);
+        kill(terminal.top_pid, signal).unwrap();
+        terminal.assert_clean_exit(signal.as_str());
     }
 
-    let top = Terminal::new(&scene).top;
-    wait("it is gone, as its terminal is", || {
+    let top = TopSession::new(&scene).top_pid;
+    wait_until("top exits after its terminal has closed", || {
         let state = fs::read_to_string(format!("/proc/{top}/stat"));
-        state.map_or(true, |it| it.contains(") Z "))
+        state.map_or(true, |stat| stat.contains(") Z "))
     });
 }

@@ -1,4 +1,4 @@
-//! All kinds of traffic, in each of the surroundings that have broken balancers before.
+//! All kinds of traffic, in each of the environments that are known to break load balancers.
 
 use std::{
     io,
@@ -15,168 +15,189 @@ use nix::{
 use crate::{
     probe,
     scene::{
-        self, CLIENT_ADDRESS, NODE, Scene, URL, VIP, assert_everyone, assert_in_turn, order, rows,
-        text,
+        self, CLIENT_ADDRESS, NODE, Scene, URL, VIP, assert_round_robin, assert_same_pods,
+        json_rows, responder_names, string_field,
     },
 };
 
-/// Beyond any window, buffer or burst on the way.
-const BODY: usize = 5_000_000;
-/// What an agent is told to be as on kernels before 6.6.
-const FILTERS: [&str; 2] = ["--tc", "clsact"];
-const GENERIC: [&str; 2] = ["--attach", "generic"];
+/// A body size in bytes that exceeds every TCP window, buffer and burst on the path.
+const LARGE_BODY_SIZE: usize = 5_000_000;
+/// Agent flags that attach TC with clsact filters, as on kernels before 6.6, which lack TCX.
+const CLSACT_ARGS: [&str; 2] = ["--tc", "clsact"];
+const GENERIC_XDP_ARGS: [&str; 2] = ["--attach", "generic"];
 
-/// Round robin, kept connections, large bodies both ways, the client's address: over TCP
-/// and UDP, to pods on the node and elsewhere.
-fn carries_everything(scene: &Scene) {
+/// Asserts that traffic works to local and remote pods: round robin over TCP and UDP, keep-alive
+/// connections, large bodies in both directions, and the source address that pods see.
+fn assert_all_traffic_works(scene: &Scene) {
     let pods = scene.pods();
-    assert_in_turn(&order(scene.client().many(URL, 10).unwrap()), pods);
-    assert_in_turn(&scene.ask_from(20_000..20_010), pods);
+    assert_round_robin(
+        &responder_names(scene.client().get_many(URL, 10).unwrap()),
+        pods,
+    );
+    assert_round_robin(&scene.udp_responders(20_000..20_010), pods);
 
     let mut served = Vec::new();
     for _ in pods {
         let mut stream = scene.connect();
         let port = stream.local_addr().unwrap().port();
-        let pod = probe::who(&mut stream).unwrap();
+        let pod = probe::query_pod_name(&mut stream).unwrap();
         for _ in 0..20 {
-            let again = probe::who(&mut stream).unwrap();
-            assert_eq!(again, pod, "a connection stays where it is");
+            let again = probe::query_pod_name(&mut stream).unwrap();
+            assert_eq!(again, pod, "a connection must keep its backend");
         }
-        let (_, seen) = probe::seen_as(&mut stream);
+        let (_, source) = probe::query_pod_and_source(&mut stream);
         if scene.pod(&pod).node == NODE {
-            assert_eq!(seen, probe::at(CLIENT_ADDRESS, port), "the client's own");
+            assert_eq!(
+                source,
+                probe::socket_addr(CLIENT_ADDRESS, port),
+                "a local pod sees the client's address"
+            );
         } else {
-            assert_eq!(seen.ip(), scene.snat_address(), "the node's");
-            assert!(seen.port() >= 1_024, "{seen}");
+            assert_eq!(
+                source.ip(),
+                scene.snat_address(),
+                "a remote pod sees the SNAT address"
+            );
+            assert!(source.port() >= 1_024, "{source}");
         }
         let began = Instant::now();
-        assert_eq!(probe::assert_echoes([stream], BODY), [&*pod]);
-        println!("{pod}: there and back in {:?}", began.elapsed());
+        assert_eq!(probe::assert_echoes([stream], LARGE_BODY_SIZE), [&*pod]);
+        println!("{pod}: echoed in {:?}", began.elapsed());
         served.push(pod);
     }
-    assert_everyone(&served, pods);
-    let bad = "emit_failed too_big no_device no_route tuple_clash";
-    for count in rows(&scene.status()["verdicts"]) {
-        assert!(!bad.contains(text(count, "verdict")), "{count}");
+    assert_same_pods(&served, pods);
+    let error_verdicts = "emit_failed too_big no_device no_route tuple_clash";
+    for count in json_rows(&scene.status()["verdicts"]) {
+        assert!(
+            !error_verdicts.contains(string_field(count, "verdict")),
+            "{count}"
+        );
     }
 }
 
-/// The class room, with what CNIs add to it.
-fn past_a_cni() -> Topology {
-    Topology::nuc().with_cni_masquerade()
+/// Returns the default topology with the masquerading and conntrack rules that CNI plugins install.
+fn cni_topology() -> Topology {
+    Topology::three_nodes_five_pods().with_cni_masquerade()
 }
 
-/// What a status says of how the uplink is attached to.
-fn attachment(scene: &Scene, field: &str) -> serde_json::Value {
+/// Returns one field of the uplink's attachment in `naru status`.
+fn uplink_attachment_field(scene: &Scene, field: &str) -> serde_json::Value {
     scene.status()["attachments"][0][field].clone()
 }
 
 #[test]
-fn everything_is_carried_by_native_xdp() {
+fn all_traffic_works_with_native_xdp() {
     let scene = Scene::new();
-    assert_eq!(attachment(&scene, "native"), true);
-    carries_everything(&scene);
+    assert_eq!(uplink_attachment_field(&scene, "native"), true);
+    assert_all_traffic_works(&scene);
 }
 
 #[test]
-fn everything_is_carried_past_a_cni_with_masquerading_and_conntrack() {
-    carries_everything(&Scene::with(past_a_cni(), &[]));
+fn all_traffic_works_with_cni_masquerading_and_conntrack() {
+    assert_all_traffic_works(&Scene::with_topology(cni_topology(), &[]));
 }
 
 #[test]
-fn everything_is_carried_by_generic_xdp() {
-    let scene = Scene::with(Topology::nuc(), &GENERIC);
-    assert_eq!(attachment(&scene, "native"), false);
-    carries_everything(&scene);
+fn all_traffic_works_with_generic_xdp() {
+    let scene = Scene::with_topology(Topology::three_nodes_five_pods(), &GENERIC_XDP_ARGS);
+    assert_eq!(uplink_attachment_field(&scene, "native"), false);
+    assert_all_traffic_works(&scene);
 }
 
 #[test]
-fn everything_is_carried_over_the_virtual_cables_of_containers() {
-    let (lab, manifests) = scene::set_up(Topology::nuc());
+fn all_traffic_works_over_veth_with_segmentation_and_checksum_offload() {
+    let (lab, manifests) = scene::build_lab(Topology::three_nodes_five_pods());
     for machine in ["client", "nuc01", "nuc02", "nuc03"] {
-        lab.like_a_container(machine).unwrap();
+        lab.enable_veth_offloads(machine).unwrap();
     }
-    let scene = Scene::start(lab, manifests, &["--attach", "auto"]);
-    assert_eq!(attachment(&scene, "native"), false);
-    carries_everything(&scene);
+    let scene = Scene::start_agent(lab, manifests, &["--attach", "auto"]);
+    assert_eq!(uplink_attachment_field(&scene, "native"), false);
+    assert_all_traffic_works(&scene);
 }
 
 #[test]
-fn everything_is_carried_by_filters_as_on_kernels_before_6_6() {
-    let scene = Scene::with(Topology::nuc(), &FILTERS);
-    assert_eq!(attachment(&scene, "tc"), "clsact");
-    carries_everything(&scene);
-}
-
-#[test]
-#[ignore = "takes long: cargo xtask test --all"]
-fn everything_is_carried_by_filters_and_generic_xdp_past_a_cni() {
-    let both = [FILTERS, GENERIC].concat();
-    carries_everything(&Scene::with(past_a_cni(), &both));
+fn all_traffic_works_with_clsact_filters_as_on_kernels_before_6_6() {
+    let scene = Scene::with_topology(Topology::three_nodes_five_pods(), &CLSACT_ARGS);
+    assert_eq!(uplink_attachment_field(&scene, "tc"), "clsact");
+    assert_all_traffic_works(&scene);
 }
 
 #[test]
 #[ignore = "takes long: cargo xtask test --all"]
-fn everything_is_carried_by_generic_xdp_past_a_cni() {
-    carries_everything(&Scene::with(past_a_cni(), &GENERIC));
+fn all_traffic_works_with_clsact_filters_generic_xdp_and_cni_masquerading() {
+    let both = [CLSACT_ARGS, GENERIC_XDP_ARGS].concat();
+    assert_all_traffic_works(&Scene::with_topology(cni_topology(), &both));
 }
 
 #[test]
-fn everything_is_carried_through_vxlan() {
-    carries_everything(&Scene::with_vxlan(Topology::nuc()));
+#[ignore = "takes long: cargo xtask test --all"]
+fn all_traffic_works_with_generic_xdp_and_cni_masquerading() {
+    assert_all_traffic_works(&Scene::with_topology(cni_topology(), &GENERIC_XDP_ARGS));
 }
 
 #[test]
-fn everything_is_carried_through_vxlan_past_a_cni() {
-    carries_everything(&Scene::with_vxlan(past_a_cni()));
+fn all_traffic_works_to_pods_behind_vxlan() {
+    assert_all_traffic_works(&Scene::with_vxlan(Topology::three_nodes_five_pods()));
 }
 
 #[test]
-fn everything_is_carried_while_the_node_forgets_its_neighbours() {
+fn all_traffic_works_with_vxlan_and_cni_masquerading() {
+    assert_all_traffic_works(&Scene::with_vxlan(cni_topology()));
+}
+
+#[test]
+fn no_request_is_lost_while_the_neighbour_table_is_flushed_repeatedly() {
     let scene = Scene::new();
-    let load = scene.client().load(URL, LoadOptions::default());
+    let load = scene.client().start_load(URL, LoadOptions::default());
     let node = scene.node().clone();
-    let forgetting = scene.node().spawn(move || {
+    let flusher = scene.node().spawn_thread(move || {
         let until = Instant::now() + Duration::from_secs(2);
         while Instant::now() < until {
-            // Of one that is being asked for the kernel itself would tell the client that it is
-            // unreachable.
-            let known = "nud reachable nud stale nud delay";
-            node.sh(&format!("ip neigh flush all {known}")).unwrap();
+            // Spare entries that are being resolved: flushing those makes the kernel itself send
+            // ICMP unreachable to the client.
+            let resolved_states = "nud reachable nud stale nud delay";
+            node.run_shell(&format!("ip neigh flush all {resolved_states}"))
+                .unwrap();
         }
     });
     let streams = scene.pods().iter().map(|_| scene.connect());
-    probe::assert_echoes(streams, BODY);
-    forgetting.join().unwrap().unwrap();
+    probe::assert_echoes(streams, LARGE_BODY_SIZE);
+    flusher.join().unwrap().unwrap();
     let tally = load.stop().unwrap();
     assert_eq!(tally.failed, 0, "{:?}", tally.failures);
-    assert!(tally.ok > 100, "{tally:?}");
-    // XDP knew no neighbour; the same code one hook later had it found.
-    assert!(scene.verdict("xdp", "left_to_tc") > 0);
-    assert!(scene.verdict("tc-ingress", "forward_nat") > 0);
-    assert!(scene.verdict("tc-ingress", "reply_nat") > 0);
+    assert!(tally.succeeded > 100, "{tally:?}");
+    // XDP found no neighbour entry and passed the packets to TC, where the kernel resolved the next
+    // hop.
+    assert!(scene.verdict_count("xdp", "left_to_tc") > 0);
+    assert!(scene.verdict_count("tc-ingress", "forward_nat") > 0);
+    assert!(scene.verdict_count("tc-ingress", "reply_nat") > 0);
     for verdict in ["too_big", "emit_failed", "no_route"] {
-        assert_eq!(scene.verdict("tc-ingress", verdict), 0, "{verdict}");
+        assert_eq!(scene.verdict_count("tc-ingress", verdict), 0, "{verdict}");
     }
 }
 
 #[test]
-fn a_packet_that_must_not_be_forwarded_any_more_is_reported_to_its_sender() {
+fn a_packet_whose_ttl_expires_gets_an_icmp_error_and_creates_no_flow() {
     let scene = Scene::new();
     let ask = || -> io::Result<usize> {
         let socket = UdpSocket::bind("0.0.0.0:0")?;
         socket.set_ttl(1)?;
         socket.set_read_timeout(Some(Duration::from_millis(500)))?;
-        socket.connect(probe::at(VIP, 80))?;
-        // Asynchronous errors of a datagram are reported where they are asked for.
+        socket.connect(probe::socket_addr(VIP, 80))?;
+        // A UDP socket reports ICMP Time Exceeded only with `IP_RECVERR`.
         setsockopt(&socket, Ipv4RecvErr, &true)?;
         socket.send(b"who?")?;
         socket.recv(&mut [0; 64])
     };
-    let error = scene.lab.node("client").enter(ask).unwrap().unwrap_err();
+    let error = scene
+        .lab
+        .netns("client")
+        .run_inside(ask)
+        .unwrap()
+        .unwrap_err();
     let unreachable = Some(Errno::EHOSTUNREACH as i32);
     assert_eq!(error.raw_os_error(), unreachable, "{error}");
-    assert_eq!(scene.verdict("xdp", "ttl_expired"), 1);
-    // Nothing was begun for it: the first turn is still to come.
-    assert_in_turn(&scene.ask_from(20_000..20_010), scene.pods());
+    assert_eq!(scene.verdict_count("xdp", "ttl_expired"), 1);
+    // The packet created no flow, so round robin still makes two full cycles.
+    assert_round_robin(&scene.udp_responders(20_000..20_010), scene.pods());
 }

@@ -1,118 +1,123 @@
-//! What the agent says in the maps of the program, as the reference takes it.
+//! Reads the maps that the agent writes and converts their contents into input for the reference
+//! model.
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
 use aya::maps::{Array, HashMap, MapData};
 use lb_common::{
-    Backend, BackendId, Frontend, Primary, Slot, SlotTable,
+    Backend, BackendId, Frontend, Slot, SlotTable, StatelessRevNat,
     config::{MAX_SLOTS, MAX_TABLES},
 };
 use lb_node::compile::image::MapImage;
 
 use crate::{
-    common::program::Pins,
+    common::program::PinDir,
     reference::{
         pod_ip,
-        slots::{Table, former},
-        state::Said,
+        slots::{ModelSlotTable, previous_table_index},
+        state::AgentMapSnapshot,
     },
-    tables::Words,
+    tables::MmapArray,
 };
 
-/// The maps by which the agent tells of flows that go without records.
-pub(crate) struct Agent {
-    services: Words,
-    slots: Words,
+/// Handles to the agent-written maps that determine how stateless flows are forwarded.
+pub(crate) struct AgentMaps {
+    services: MmapArray,
+    slots: MmapArray,
     backends: Array<MapData, Backend>,
-    primaries: HashMap<MapData, Frontend, Primary>,
-    /// Indices of tables that may be in force.
-    tables: BTreeSet<u32>,
-    /// Indices of backends that are.
-    alive: BTreeSet<u32>,
+    stateless_rev_nat: HashMap<MapData, Frontend, StatelessRevNat>,
+    /// The indices in `SERVICES` of the slot tables that may be in use.
+    table_indices: BTreeSet<u32>,
+    /// The indices in `BACKENDS` that are in use.
+    backend_indices: BTreeSet<u32>,
 }
 
-impl Agent {
-    pub(crate) fn open(pins: &Pins) -> Self {
+impl AgentMaps {
+    pub(crate) fn open(pin_dir: &PinDir) -> Self {
         Self {
-            services: Words::open(pins, "SERVICES", MAX_TABLES),
-            slots: Words::open(pins, "SLOTS", MAX_SLOTS),
-            backends: pins.map("BACKENDS"),
-            primaries: pins.map("PRIMARIES"),
-            tables: BTreeSet::new(),
-            alive: BTreeSet::new(),
+            services: MmapArray::open(pin_dir, "SERVICES", MAX_TABLES),
+            slots: MmapArray::open(pin_dir, "SLOTS", MAX_SLOTS),
+            backends: pin_dir.open_map("BACKENDS"),
+            stateless_rev_nat: pin_dir.open_map("PRIMARIES"),
+            table_indices: BTreeSet::new(),
+            backend_indices: BTreeSet::new(),
         }
     }
 
-    /// Takes over which indices are in use.
-    pub(crate) fn serves(&mut self, image: &MapImage) {
+    /// Records which table and backend indices the compiled `image` uses.
+    pub(crate) fn track_indices(&mut self, image: &MapImage) {
         let indices = image.services.keys();
-        self.tables = indices
-            .flat_map(|&index| [index, former(index)])
+        self.table_indices = indices
+            .flat_map(|&index| [index, previous_table_index(index)])
             .filter(|&index| (index as usize) < MAX_TABLES)
             .collect();
-        self.alive = image.backends.keys().copied().collect();
+        self.backend_indices = image.backends.keys().copied().collect();
     }
 
-    pub(crate) fn said(&self) -> Said {
-        let tables = self.tables.iter().filter_map(|&index| {
+    pub(crate) fn snapshot(&self) -> AgentMapSnapshot {
+        let tables = self.table_indices.iter().filter_map(|&index| {
             let word = self.services.get(index);
-            let slots = places(word).map(|place| self.slots.get(place));
-            // A service has its table, be it empty; a former one is there or not.
-            (index < former(0) || word != 0).then(|| (index, Table::read(word, slots)))
+            let slots = slot_range(word).map(|slot_index| self.slots.get(slot_index));
+            // A service's current table exists even if it is empty. A previous table exists only if
+            // its word is nonzero.
+            (index < previous_table_index(0) || word != 0)
+                .then(|| (index, ModelSlotTable::from_words(word, slots)))
         });
-        let backends = self.alive.iter().map(|index| {
+        let backends = self.backend_indices.iter().map(|index| {
             let backend = self.backends.get(index, 0);
-            backend.expect("a backend")
+            backend.expect("cannot read BACKENDS")
         });
-        let primaries = self.primaries.iter().map(|entry| {
-            let (of, to) = entry.expect("an entry");
-            let addr = SocketAddr::new(of.addr.to_ip(), of.port.get());
-            let frontend = SocketAddr::new(to.addr.to_ip(), to.port.get());
-            let backend = self.backends.get(&to.backend.index(), 0);
-            let backend = backend.expect("a backend");
-            let primary = pod_ip::Primary {
-                learned: backend.is(to.backend) && backend.restored != 0,
-                frontend: (!to.addr.is_unspecified()).then_some(frontend),
-                backend: to.backend.0,
-                service: to.service,
+        let rev_nat_entries = self.stateless_rev_nat.iter().map(|entry| {
+            let (backend_key, rev_nat) = entry.expect("cannot read PRIMARIES");
+            let addr = SocketAddr::new(backend_key.addr.to_ip(), backend_key.port.get());
+            let frontend = SocketAddr::new(rev_nat.addr.to_ip(), rev_nat.port.get());
+            let backend = self.backends.get(&rev_nat.backend.index(), 0);
+            let backend = backend.expect("cannot read BACKENDS");
+            let model_entry = pod_ip::StatelessRevNat {
+                enabled: backend.has_id(rev_nat.backend) && backend.stateless_rev_nat != 0,
+                frontend: (!rev_nat.addr.is_unspecified()).then_some(frontend),
+                backend_id: rev_nat.backend.0,
+                service_index: rev_nat.service,
             };
-            ((addr, of.protocol), primary)
+            ((addr, backend_key.protocol), model_entry)
         });
-        Said {
-            tables: tables.collect(),
-            primaries: primaries.collect(),
-            restored: backends
-                .filter(|backend| backend.restored != 0)
+        AgentMapSnapshot {
+            slot_tables: tables.collect(),
+            stateless_rev_nat: rev_nat_entries.collect(),
+            stateless_rev_nat_backends: backends
+                .filter(|backend| backend.stateless_rev_nat != 0)
                 .map(|backend| backend.id.0)
                 .collect(),
         }
     }
 
-    /// Ends the drain window of all slots.
-    pub(crate) fn age(&self) {
-        self.change(Slot::aged);
+    /// Ends the drain window of every slot.
+    pub(crate) fn end_drain_windows(&self) {
+        self.update_slots(Slot::after_drain_window);
     }
 
-    /// Ends the time in which slots are looked up.
-    pub(crate) fn clear(&self) {
-        self.change(Slot::cleared);
+    /// Clears the stale-entries flag of every slot, so that the slot no longer forces a flow table
+    /// lookup.
+    pub(crate) fn clear_stale_entry_flags(&self) {
+        self.update_slots(Slot::without_stale_entries);
     }
 
-    fn change(&self, change: impl Fn(Slot) -> Slot) {
-        for &index in &self.tables {
-            for place in places(self.services.get(index)) {
-                let slot = Slot(self.slots.get(place));
-                // One whose flows had another table counts on that as long as it is there.
+    fn update_slots(&self, update: impl Fn(Slot) -> Slot) {
+        for &index in &self.table_indices {
+            for slot_index in slot_range(self.services.get(index)) {
+                let slot = Slot(self.slots.get(slot_index));
+                // Leave slots without a backend unchanged: their flows rely on the previous table
+                // for as long as it exists.
                 if slot.current() != BackendId::NONE {
-                    self.slots.set(place, change(slot).0);
+                    self.slots.set(slot_index, update(slot).0);
                 }
             }
         }
     }
 }
 
-/// Indices of a table's slots.
-fn places(word: u64) -> std::ops::Range<u32> {
+/// Returns the range of indices in `SLOTS` that a table descriptor from `SERVICES` covers.
+fn slot_range(word: u64) -> std::ops::Range<u32> {
     let table = SlotTable(word);
     table.offset()..table.offset() + table.len()
 }

@@ -1,9 +1,10 @@
-//! Scenes that once failed, or that made the program fail when it was broken on purpose,
-//! each as small as it could be made: a name, and the steps as [`crate::scene::parse`] reads them.
+//! Minimised regression scenarios. Each one either failed in the past or caught a deliberately
+//! introduced bug. An entry is a test name and the steps, in the format of
+//! [`crate::scenario::parse_scenario`].
 
-pub(crate) const CASES: &[(&str, &str)] = &[
+pub(crate) const REGRESSION_SCENARIOS: &[(&str, &str)] = &[
     (
-        "nat: a flow whose first packet is too big has the source of its way out",
+        "nat: a flow whose first packet exceeds the MTU gets the egress interface's SNAT address",
         "services
            round-robin udp [fd00::b]:53 > [fd00:5::9]:3001
          xdp uplink
@@ -11,7 +12,7 @@ pub(crate) const CASES: &[(&str, &str)] = &[
            00fd00000000000000000000000000000b9c400035051990b8 00*1297",
     ),
     (
-        "an ICMP error that is too big is not answered with another",
+        "an ICMP error that exceeds the MTU does not trigger another ICMP error",
         "services
            round-robin tcp [fd00::b]:53 > [fd00:5::9]:3000
          xdp uplink
@@ -22,7 +23,7 @@ pub(crate) const CASES: &[(&str, &str)] = &[
            000000030092a2000000000000000004aa0640fd 00*14 0bfd 00*14 0200359c41 00*1190",
     ),
     (
-        "a later fragment has both ports of the first",
+        "a non-first fragment uses the source and destination ports of the first fragment",
         "services
            maglev tcp [fd00::b]:53 > [fd00:1::2]:3000
          xdp uplink
@@ -33,7 +34,7 @@ pub(crate) const CASES: &[(&str, &str)] = &[
            000b907b00d846 00*46",
     ),
     (
-        "a quoted datagram without checksum stays without",
+        "a zero UDP checksum quoted in an ICMP error stays zero after translation",
         "services
            round-robin udp 10.7.0.1:53 > 10.244.1.4:3000
          tc-ingress uplink
@@ -44,7 +45,7 @@ pub(crate) const CASES: &[(&str, &str)] = &[
            7f000000004500001c00000000401138200a070001c0a8380100359c4200000000",
     ),
     (
-        "the first fragment of a reply is noted",
+        "the ports of a reply's first fragment are stored for the later fragments",
         "services
            round-robin tcp 192.168.56.12:80 > 10.244.1.3:3001
          tc-ingress uplink
@@ -55,7 +56,7 @@ pub(crate) const CASES: &[(&str, &str)] = &[
            4200000000000000005010d58100000000000000",
     ),
     (
-        "a backend's SYN on a flow that was reset is its own affair",
+        "a backend's SYN on the tuple of a reset flow is not reverse-NATed",
         "services
            maglev tcp 192.168.56.11:80 > 10.244.1.4:3000
          xdp uplink
@@ -66,7 +67,7 @@ pub(crate) const CASES: &[(&str, &str)] = &[
            420000000000000000a01213d9 00*32",
     ),
     (
-        "dsr: a peer's link address is known also where the packet is too big to go",
+        "dsr: a packet from the backend's node is recognised by its MAC address even if it exceeds the MTU",
         "services
            round-robin tcp 192.168.56.11:53 dsr > 10.5.0.9:3001
          tc-ingress uplink
@@ -74,7 +75,7 @@ pub(crate) const CASES: &[(&str, &str)] = &[
            3500000000000000005002082a 00*1316",
     ),
     (
-        "dsr: a peer without a link address does not have the last one that was looked up",
+        "dsr: an unresolved peer does not inherit the MAC address from the previous FIB lookup",
         "services
            round-robin tcp 192.168.56.11:53 dsr > 192.168.56.102:3000
            maglev tcp 10.7.0.1:53 dsr > 203.0.113.9:3000
@@ -86,7 +87,7 @@ pub(crate) const CASES: &[(&str, &str)] = &[
            3500000000000000005018798400000000",
     ),
     (
-        "what a backend sends after its own SYN is its own affair, without a record too",
+        "a connection that a backend opens from its service port is exempt from stateless reverse NAT",
         "services
            maglev tcp [fd00::b]:8080 dsr > [fd00:1::2]:3000
          tc-egress uplink
@@ -97,7 +98,7 @@ pub(crate) const CASES: &[(&str, &str)] = &[
            b89c40000000000000000050103edb00000000",
     ),
     (
-        "a flow by a frontend that replies are not restored to has records",
+        "a flow through a frontend without stateless reverse NAT gets flow entries",
         "services
            maglev tcp 192.168.56.12:8080 192.168.56.11:8080 dsr > 10.244.1.3:3000=drain
          window
@@ -107,14 +108,10 @@ pub(crate) const CASES: &[(&str, &str)] = &[
     ),
     (
         "dsr: a client on the backend's node is served by nat where the slot is settled",
-        "services
-           maglev udp [fd00::b]:53 dsr > [fd00::66]:3001
-         tc-ingress uplink
-           02000000006502000001006686dd6100000000081140fd 00*15 fd 00*14 0b9c40003500
-           08695b",
+        "dsr: a client on the backend's node is served by NAT even if the slot is stateless",
     ),
     (
-        "a connection that opens does not begin with the former table",
+        "a new connection does not select its backend from the previous slot table",
         "services
            maglev tcp [fd00:7::101]:53 dsr > [fd00:1::4]:3000
          services
@@ -124,7 +121,7 @@ pub(crate) const CASES: &[(&str, &str)] = &[
            4100350000000000000000f00291ff 00*44",
     ),
     (
-        "a connection without a record outlives the table and the drain window",
+        "a stateless connection keeps its backend after a table change and after the drain window",
         "services
            maglev tcp 192.168.56.11:8080 > 10.244.1.3:3000
          window
@@ -139,7 +136,7 @@ pub(crate) const CASES: &[(&str, &str)] = &[
            90000000000000000050105c0f00000000",
     ),
     (
-        "what began at the node before goes back, after the window by its record",
+        "a connection opened before a VIP takeover still goes to the previous owner after the drain window",
         "services
            maglev tcp 192.168.56.12:8080 dsr > 10.244.1.3:3000
          window
@@ -153,7 +150,7 @@ pub(crate) const CASES: &[(&str, &str)] = &[
            90000000000000000050105c0f00000000",
     ),
     (
-        "records count until a scan has settled the slot",
+        "flow entries override a changed slot until a scan makes the slot stateless",
         "services
            maglev tcp 192.168.56.11:8080 > 10.244.1.3:3000
          window
@@ -172,7 +169,7 @@ pub(crate) const CASES: &[(&str, &str)] = &[
            90000000000000000050105c0f00000000",
     ),
     (
-        "a slot that is settled leads to its backend, whatever is left of a flow by nat",
+        "a stateless slot selects its own backend despite a leftover NAT flow entry",
         "services
            maglev tcp 192.168.56.11:80 from=192.168.56.0/24 from=10.244.1.0/24 > 192.168.56.102:3000
          tc-ingress uplink

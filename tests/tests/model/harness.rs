@@ -1,4 +1,5 @@
-//! What the tests do: kept scenes, and random ones until there are enough packets.
+//! The test harness: runs the regression scenarios, and generates random scenarios until a packet
+//! count is reached.
 
 use std::{
     collections::BTreeMap,
@@ -11,159 +12,171 @@ use lb_common::{Hook, Verdict};
 use nix::sched::{CloneFlags, unshare};
 
 use crate::{
-    common::node::build,
-    generate::Generator,
-    loaded_program::Subject,
-    reference::state::CASES,
+    common::node::create_interfaces,
+    generate::ScenarioGenerator,
+    loaded_program::LoadedProgram,
+    reference::state::COVERAGE_POINTS,
     rng::Rng,
-    run::{self, Difference, Refused, Run, Stopped},
+    run::{self, Difference, RefusalThrottle, ScenarioError, ScenarioRun},
     scenario::{self, Step},
-    shrink::shrink,
+    shrink::shrink_scenario,
 };
 
-/// Time between lines that tell how far it is.
-const PROGRESS: Duration = Duration::from_secs(5);
+/// The interval between progress messages.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// So many packets see every verdict that packets can bring about.
-const ENOUGH: u64 = 200_000;
+/// A run of at least this many packets must produce every reachable verdict and coverage point.
+const FULL_COVERAGE_PACKETS: u64 = 200_000;
 
-/// Verdicts that no packet brings about here: the limit is not reached on purpose, the
-/// tables have room, the helpers work, and the lease holds.
-const UNSEEN: [Verdict; 4] = [
+/// Verdicts that this test cannot produce: it stays below the refusal rate limit, the tables never
+/// fill up, BPF helpers do not fail, and the ARP/NDP responder's deadline never expires.
+const UNREACHABLE_VERDICTS: [Verdict; 4] = [
     Verdict::ClaimExpired,
     Verdict::RefusalLimited,
     Verdict::TableFull,
     Verdict::EmitFailed,
 ];
 
-/// The loaded program and what it may still do this second.
-pub(crate) struct Bench {
-    subject: Subject,
-    refused: Refused,
+/// The state shared by all model tests: the loaded program and the count of refusals in the current
+/// tick.
+pub(crate) struct Harness {
+    program: LoadedProgram,
+    refusals: RefusalThrottle,
 }
 
-/// What became of so many packets.
+/// Counts how often each verdict and coverage point occurred during a random run.
 #[derive(Default)]
-struct Tally {
-    verdicts: BTreeMap<(Verdict, Hook), u64>,
-    /// What verdicts do not tell apart.
-    cases: BTreeMap<&'static str, u64>,
+struct Coverage {
+    verdict_counts: BTreeMap<(Verdict, Hook), u64>,
+    /// Hit counts of the model's coverage points: code paths that verdicts alone do not
+    /// distinguish.
+    point_counts: BTreeMap<&'static str, u64>,
 }
 
-impl Bench {
-    /// Loads the program, in a network namespace of its own. All trials run on the one
-    /// thread that is in it.
+impl Harness {
+    /// Creates a network namespace and loads the program. All tests run on the calling thread, the
+    /// only one inside that namespace.
     pub(crate) fn new() -> Self {
-        unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace of its own; run as root");
-        build();
+        unshare(CloneFlags::CLONE_NEWNET).expect("cannot create a network namespace; run as root");
+        create_interfaces();
         Self {
-            subject: Subject::load(),
-            refused: Refused::default(),
+            program: LoadedProgram::load(),
+            refusals: RefusalThrottle::default(),
         }
     }
 
-    /// Runs a scene that was kept.
-    pub(crate) fn case(&mut self, steps: &str) -> Result<(), String> {
-        run::scene(
-            &mut self.subject,
-            &mut self.refused,
-            &scenario::parse(steps),
+    /// Parses and runs one regression scenario.
+    pub(crate) fn run_regression_scenario(&mut self, steps: &str) -> Result<(), String> {
+        run::run_scenario(
+            &mut self.program,
+            &mut self.refusals,
+            &scenario::parse_scenario(steps),
         )
-        .map_err(|difference| describe(&difference))
+        .map_err(|difference| describe_difference(&difference))
     }
 
-    /// Runs random scenes until there were so many packets.
-    pub(crate) fn random(&mut self, seed: u64, packets: u64) -> Result<(), String> {
+    /// Runs random scenarios until at least `packets` packets have been sent.
+    pub(crate) fn run_random_scenarios(&mut self, seed: u64, packets: u64) -> Result<(), String> {
         println!("seed {seed:#x}, {packets} packets");
         let start = Instant::now();
-        let mut told = start;
+        let mut last_progress = start;
         let mut sent = 0;
-        let mut tally = Tally::default();
+        let mut coverage = Coverage::default();
         for number in 0.. {
             if sent >= packets {
                 break;
             }
-            let mut generator = Generator::new(Rng::of_scene(seed, number));
-            let (steps, result) = self.scene(&mut generator, &mut tally);
+            let mut generator = ScenarioGenerator::new(Rng::for_scenario(seed, number));
+            let (steps, result) = self.generate_and_run_scenario(&mut generator, &mut coverage);
             sent += steps
                 .iter()
                 .filter(|step| matches!(step, Step::Packet { .. }))
                 .count() as u64;
             match result {
-                Ok(()) | Err(Stopped::Ticked) => {}
-                Err(Stopped::Differs(difference)) => {
+                Ok(()) | Err(ScenarioError::ClockTicked) => {}
+                Err(ScenarioError::Mismatch(difference)) => {
                     println!(
-                        "scene {number} differs after {sent} packets: {}",
-                        difference.what
+                        "scenario {number} differs after {sent} packets: {}",
+                        difference.summary
                     );
-                    return Err(self.report(seed, number, steps, difference));
+                    return Err(self.report_failure(seed, number, steps, difference));
                 }
             }
-            if told.elapsed() > PROGRESS {
-                told = Instant::now();
+            if last_progress.elapsed() > PROGRESS_INTERVAL {
+                last_progress = Instant::now();
                 println!(
-                    "seed {seed:#x}: {sent} of {packets} packets, {number} scenes, no difference"
+                    "seed {seed:#x}: {sent} of {packets} packets, {number} scenarios, no difference"
                 );
             }
         }
-        let took = start.elapsed().as_secs_f64();
-        let rate = sent as f64 / took;
+        let elapsed = start.elapsed().as_secs_f64();
+        let rate = sent as f64 / elapsed;
         println!(
-            "seed {seed:#x}: {sent} packets in {took:.1} s, {rate:.0} a second, no difference"
+            "seed {seed:#x}: {sent} packets in {elapsed:.1} s, {rate:.0} per second, no difference"
         );
-        println!("{}", table(&tally));
-        let missing = missing(&tally);
-        if sent >= ENOUGH && !missing.is_empty() {
+        println!("{}", format_coverage(&coverage));
+        let missing = missing_coverage(&coverage);
+        if sent >= FULL_COVERAGE_PACKETS && !missing.is_empty() {
             return Err(format!(
-                "seed {seed:#x}: never seen: {}",
+                "seed {seed:#x}: not covered: {}",
                 missing.join(", ")
             ));
         }
         Ok(())
     }
 
-    /// Makes a scene step by step and runs it; gives the steps that it came to.
-    fn scene(
+    /// Generates and runs one scenario step by step. Returns the steps that were run, and the
+    /// result.
+    fn generate_and_run_scenario(
         &mut self,
-        generator: &mut Generator,
-        tally: &mut Tally,
-    ) -> (Vec<Step>, Result<(), Stopped>) {
-        let mut run = Run::new(&mut self.subject, &mut self.refused, false);
-        let length = generator.length();
-        let mut steps = vec![generator.first()];
+        generator: &mut ScenarioGenerator,
+        coverage: &mut Coverage,
+    ) -> (Vec<Step>, Result<(), ScenarioError>) {
+        let mut run = ScenarioRun::new(&mut self.program, &mut self.refusals, false);
+        let length = generator.choose_step_count();
+        let mut steps = vec![generator.first_step()];
         loop {
             let Some(step) = steps.last() else {
-                unreachable!("there is the first")
+                unreachable!("a scenario always has a first step")
             };
-            match (run.step(step), step) {
+            match (run.run_step(step), step) {
                 (Ok(Some(verdict)), Step::Packet { hook, .. }) => {
-                    *tally.verdicts.entry((verdict, *hook)).or_default() += 1;
+                    *coverage.verdict_counts.entry((verdict, *hook)).or_default() += 1;
                 }
                 (Ok(_), _) => {}
-                (Err(stopped), _) => return (steps, Err(stopped)),
+                (Err(error), _) => return (steps, Err(error)),
             }
             if steps.len() == length {
-                for (case, count) in &run.state.cases {
-                    *tally.cases.entry(case).or_default() += count;
+                for (point, count) in &run.model.coverage {
+                    *coverage.point_counts.entry(point).or_default() += count;
                 }
-                return (steps, run.finish());
+                return (steps, run.compare_final_state());
             }
-            steps.push(generator.next(&run.state));
+            steps.push(generator.next_step(&run.model));
         }
     }
 
-    /// Makes the scene small and tells all about it.
-    fn report(&mut self, seed: u64, number: u64, steps: Vec<Step>, first: Difference) -> String {
-        let found = shrink(&mut self.subject, &mut self.refused, steps.clone());
-        let (steps, difference) = found.unwrap_or_else(|| {
-            println!("it does not fail again; it depends on the clock, or on what came before");
-            (steps, first)
+    /// Minimises a failing scenario, writes a report to the build directory and returns the
+    /// report's text.
+    fn report_failure(
+        &mut self,
+        seed: u64,
+        number: u64,
+        steps: Vec<Step>,
+        original_difference: Difference,
+    ) -> String {
+        let shrunk = shrink_scenario(&mut self.program, &mut self.refusals, steps.clone());
+        let (steps, difference) = shrunk.unwrap_or_else(|| {
+            println!(
+                "the failure did not reproduce; it depends on timing or on an earlier scenario"
+            );
+            (steps, original_difference)
         });
         let steps: Vec<_> = steps.iter().map(Step::to_string).collect();
         let text = format!(
-            "seed {seed:#x}, scene {number}; to be kept in cases.rs:\n{}\n{}",
+            "seed {seed:#x}, scenario {number}; add it to cases.rs:\n{}\n{}",
             steps.join("\n"),
-            describe(&difference),
+            describe_difference(&difference),
         );
         let path = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(format!("model-{seed:x}.txt"));
         match fs::write(&path, &text) {
@@ -173,32 +186,42 @@ impl Bench {
     }
 }
 
-fn describe(difference: &Difference) -> String {
-    let Difference { step, what, detail } = difference;
-    format!("step {step}: {what}\n{detail}")
+fn describe_difference(difference: &Difference) -> String {
+    let Difference {
+        step_index,
+        summary,
+        detail,
+    } = difference;
+    format!("step {step_index}: {summary}\n{detail}")
 }
 
-/// How often each verdict came about, by hook.
-fn table(tally: &Tally) -> String {
-    let mut text = String::from("what became of them:");
-    for ((verdict, hook), count) in &tally.verdicts {
+/// Formats a table of how often each verdict occurred at each hook, and how often each coverage
+/// point was hit.
+fn format_coverage(coverage: &Coverage) -> String {
+    let mut text = String::from("verdicts and coverage points:");
+    for ((verdict, hook), count) in &coverage.verdict_counts {
         text += &format!("\n  {:20} {:10} {count:8}", verdict.name(), hook.name());
     }
-    for (case, count) in &tally.cases {
-        text += &format!("\n  {case:45} {count:8}");
+    for (point, count) in &coverage.point_counts {
+        text += &format!("\n  {point:60} {count:8}");
     }
     text
 }
 
-/// The names of the verdicts and cases that should have come about and did not.
-fn missing(tally: &Tally) -> Vec<&'static str> {
-    let cases = CASES.into_iter();
+/// Returns the names of the reachable verdicts and coverage points that never occurred.
+fn missing_coverage(coverage: &Coverage) -> Vec<&'static str> {
+    let points = COVERAGE_POINTS.into_iter();
     let verdicts = Verdict::ALL
         .iter()
-        .filter(|verdict| !UNSEEN.contains(verdict))
-        .filter(|verdict| !tally.verdicts.keys().any(|(seen, _)| seen == *verdict))
+        .filter(|verdict| !UNREACHABLE_VERDICTS.contains(verdict))
+        .filter(|verdict| {
+            !coverage
+                .verdict_counts
+                .keys()
+                .any(|(counted, _)| counted == *verdict)
+        })
         .map(|verdict| verdict.name());
     verdicts
-        .chain(cases.filter(|case| !tally.cases.contains_key(case)))
+        .chain(points.filter(|point| !coverage.point_counts.contains_key(point)))
         .collect()
 }

@@ -1,5 +1,5 @@
-//! The program under test: loaded once, its maps filled by the compiler and emptied
-//! between scenes.
+//! The BPF program under test. It is loaded once. Its maps are filled by the map compiler and
+//! emptied between scenarios.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,277 +8,324 @@ use std::{
     time::Duration,
 };
 
-use lb_common::{Affinity, Client, Hook, Stats, Tuple as Key, Verdict, config::MAX_VISITORS};
-use lb_model::{Desired, ServiceName, Surroundings};
+use lb_common::{
+    Affinity, Hook, ServiceClient, Stats, Tuple as Key, Verdict, config::MAX_VIP_CLIENTS,
+};
+use lb_model::{DesiredState, NodeFacts, ServiceName};
 use lb_node::{
     compile::{compile, image::MapImage},
-    datapath::{Datapath, Options, Records},
+    datapath::{Datapath, FlowTables, Options},
 };
 use nix::time::{ClockId, clock_gettime};
 
 use crate::{
-    agent_maps::Agent,
+    agent_maps::AgentMaps,
     common::{
-        node::{interface, surroundings},
-        program::Pins,
+        node::{ifindex_of, test_node_facts},
+        program::PinDir,
     },
     node::{self, Device},
     reference::{
-        Act,
-        arp_ndp::CLAIMING,
-        entries::{Direct, Flow, Last, Note, Reply},
-        slots::SEED,
-        state::{FIRST_PORT, LAST_PORT, Said},
+        HookAction,
+        arp_ndp::ANNOUNCING_INTERFACES,
+        entries::{AffinityEntry, Flow, FragmentPorts, PodIpConnection, ReplyEntry},
+        slots::FLOW_HASH_SEED,
+        state::{AgentMapSnapshot, FIRST_SNAT_PORT, LAST_SNAT_PORT},
     },
     scenario::Service,
-    setup::desired,
-    tables::{Table, Words, all, clear, flow, key, seen, table, tuple},
+    setup::to_desired_service,
+    tables::{
+        MmapArray, PinnedHashMap, clear_map, open_hash_map, read_all_entries, to_map_key,
+        to_model_flow, to_model_state, to_model_tuple,
+    },
     wire::Tuple,
 };
 
-/// Packets and bytes by hook and verdict.
-pub(crate) type Verdicts = BTreeMap<(Hook, Verdict), (u64, u64)>;
+/// Packet and byte counts, keyed by hook and verdict.
+pub(crate) type VerdictCounters = BTreeMap<(Hook, Verdict), (u64, u64)>;
 
-/// Words of map `VISITORS`.
-const VISITORS: usize = MAX_VISITORS / 2;
+/// The number of 64-bit words in the `VISITORS` map, the set of clients that have used a VIP.
+const VIP_CLIENT_WORDS: usize = MAX_VIP_CLIENTS / 2;
 
-/// The loaded program.
-pub(crate) struct Subject {
+/// The loaded BPF program, with handles to the maps that the tests inspect.
+pub(crate) struct LoadedProgram {
     datapath: Datapath,
-    records: Records,
-    direct: Table<Key, lb_common::Direct>,
-    host_flows: Table<Key, lb_common::HostFlow>,
-    fragments: Table<Key, u64>,
-    affinity: Table<Client, Affinity>,
-    visitors: Words,
-    agent: Agent,
-    formers: BTreeMap<IpAddr, IpAddr>,
-    surroundings: Surroundings,
-    _pins: Pins,
+    flow_table: FlowTables,
+    pod_ip_connections: PinnedHashMap<Key, lb_common::PodIpConnection>,
+    host_flows: PinnedHashMap<Key, lb_common::HostFlow>,
+    fragments: PinnedHashMap<Key, u64>,
+    affinity: PinnedHashMap<ServiceClient, Affinity>,
+    vip_clients: MmapArray,
+    agent_maps: AgentMaps,
+    previous_owners: BTreeMap<IpAddr, IpAddr>,
+    node_facts: NodeFacts,
+    _pin_dir: PinDir,
 }
 
-/// What the program made of a frame.
+/// The action and output frame of one run of the program.
 #[derive(Clone, Debug)]
-pub(crate) struct Made {
-    pub(crate) act: Act,
+pub(crate) struct ProgramOutput {
+    pub(crate) action: HookAction,
     pub(crate) bytes: Vec<u8>,
 }
 
-impl Subject {
-    /// Loads it. The network of [`node::build`] is there.
+impl LoadedProgram {
+    /// Loads the program. The test interfaces must already exist in the current network namespace.
     pub(crate) fn load() -> Self {
-        let pins = Pins::new("model", 0);
+        let pin_dir = PinDir::new("model", 0);
         let datapath = Datapath::open(
             lb_object::OBJECT,
             Options {
-                pin_dir: pins.0.clone(),
-                // All of it is read after each packet.
+                pin_dir: pin_dir.0.clone(),
+                // Keep the flow table small, because it may be read in full after every packet.
                 max_flows: 1 << 10,
-                seed: SEED,
-                // What waits for it to pass does so until it is told that it has.
+                seed: FLOW_HASH_SEED,
+                // With a zero window, the drain window ends exactly when a scenario step ends it.
                 drain_window: Duration::ZERO,
                 ..Options::default()
             },
         )
-        .expect("the program loads");
-        let lease = datapath.lease().expect("a lease");
-        lease.renew(Duration::from_secs(86_400)).expect("a clock");
+        .expect("cannot load the program");
+        let lease = datapath
+            .open_arp_deadline()
+            .expect("cannot open the ARP/NDP responder's deadline");
+        lease
+            .renew(Duration::from_secs(86_400))
+            .expect("cannot renew the deadline");
         Self {
-            records: Records::open(&pins.0).expect("tables of flows"),
-            direct: table(&pins, "DIRECT"),
-            host_flows: table(&pins, "HOST_FLOWS"),
-            fragments: table(&pins, "FRAGMENTS"),
-            affinity: table(&pins, "AFFINITY"),
-            visitors: Words::open(&pins, "VISITORS", VISITORS),
-            agent: Agent::open(&pins),
-            formers: BTreeMap::new(),
-            surroundings: Surroundings {
-                seed: SEED,
-                ..surroundings(&(FIRST_PORT..=LAST_PORT))
+            flow_table: FlowTables::open(&pin_dir.0).expect("cannot open the flow tables"),
+            pod_ip_connections: open_hash_map(&pin_dir, "DIRECT"),
+            host_flows: open_hash_map(&pin_dir, "HOST_FLOWS"),
+            fragments: open_hash_map(&pin_dir, "FRAGMENTS"),
+            affinity: open_hash_map(&pin_dir, "AFFINITY"),
+            vip_clients: MmapArray::open(&pin_dir, "VISITORS", VIP_CLIENT_WORDS),
+            agent_maps: AgentMaps::open(&pin_dir),
+            previous_owners: BTreeMap::new(),
+            node_facts: NodeFacts {
+                maglev_seed: FLOW_HASH_SEED,
+                ..test_node_facts(&(FIRST_SNAT_PORT..=LAST_SNAT_PORT))
             },
             datapath,
-            _pins: pins,
+            _pin_dir: pin_dir,
         }
     }
 
-    /// Forgets all services and flows.
-    pub(crate) fn clear(&mut self) {
-        self.configure(&[]);
-        for record in self.records.iter() {
-            assert!(self.records.remove(&record), "nobody else is there");
+    /// Removes all services, flow entries and related state.
+    pub(crate) fn clear_services_and_flows(&mut self) {
+        self.apply_services(&[]);
+        for entry in self.flow_table.iter() {
+            assert!(
+                self.flow_table.remove(&entry),
+                "the flow entry was modified concurrently"
+            );
         }
-        assert_eq!(self.records.remove_stray(), 0, "what leads to no flow");
-        assert_eq!(self.records.iter().count(), 0, "flows");
-        clear(&self.direct);
-        clear(&self.fragments);
-        clear(&self.affinity);
-        for word in 0..VISITORS {
-            self.visitors.set(word as u32, 0);
+        assert_eq!(
+            self.flow_table.remove_orphaned_replies(),
+            0,
+            "reply entries without a flow"
+        );
+        assert_eq!(self.flow_table.iter().count(), 0, "flows");
+        clear_map(&self.pod_ip_connections);
+        clear_map(&self.fragments);
+        clear_map(&self.affinity);
+        for word in 0..VIP_CLIENT_WORDS {
+            self.vip_clients.set(word as u32, 0);
         }
     }
 
-    /// Puts services into force and gives what the compiler made of them.
-    pub(crate) fn configure(&mut self, services: &[Service]) -> MapImage {
-        let on: BTreeSet<u32> = CLAIMING.iter().map(|name| interface(name)).collect();
+    /// Compiles `services`, writes them to the maps and returns the compiled map image.
+    pub(crate) fn apply_services(&mut self, services: &[Service]) -> MapImage {
+        let claiming_ifindexes: BTreeSet<u32> = ANNOUNCING_INTERFACES
+            .iter()
+            .map(|name| ifindex_of(name))
+            .collect();
         let frontends = services.iter().flat_map(|service| &service.frontends);
-        let ips: BTreeSet<IpAddr> = frontends.map(|it| it.ip()).collect();
-        let claims = ips.iter().map(|&ip| (ip, on.clone())).collect();
-        let former = |&ip| Some((ip, node::former_of(ip)?));
-        self.formers = ips.iter().filter_map(former).collect();
+        let ips: BTreeSet<IpAddr> = frontends.map(|frontend| frontend.ip()).collect();
+        let claims = ips
+            .iter()
+            .map(|&ip| (ip, claiming_ifindexes.clone()))
+            .collect();
+        let with_previous_owner = |&ip| Some((ip, node::previous_owner_of(ip)?));
+        self.previous_owners = ips.iter().filter_map(with_previous_owner).collect();
         let services = services.iter().enumerate().map(|(n, service)| {
             let name = ServiceName(format!("model/{n}:port"));
-            (name, desired(service))
+            (name, to_desired_service(service))
         });
-        let desired = Desired {
+        let desired = DesiredState {
             services: services.collect(),
-            ..Desired::default()
+            ..DesiredState::default()
         };
-        let in_use = self.datapath.in_use();
-        let image = compile(&desired, &self.surroundings, &in_use).expect("services that fit");
-        self.datapath.apply(&image).expect("maps that take them");
-        self.datapath.set_claims(&claims).expect("claims that fit");
+        let in_use = self.datapath.indices_in_use();
+        let image = compile(&desired, &self.node_facts, &in_use)
+            .expect("the services do not fit into the maps");
+        self.datapath.apply(&image).expect("cannot write the maps");
         self.datapath
-            .set_formers(&self.formers, &BTreeSet::new())
-            .expect("as many");
-        self.agent.serves(&image);
+            .set_claims(&claims)
+            .expect("cannot write the claims");
+        self.datapath
+            .set_previous_owners(&self.previous_owners, &BTreeSet::new())
+            .expect("cannot write the previous owners");
+        self.agent_maps.track_indices(&image);
         image
     }
 
-    /// All VIPs that another node had before come from there now.
-    pub(crate) fn take_over(&mut self) {
-        let gained = self.formers.keys().copied().collect();
+    /// Marks every VIP that has a previous owner as just taken over from that node.
+    pub(crate) fn take_over_vips(&mut self) {
+        let gained = self.previous_owners.keys().copied().collect();
         self.datapath
-            .set_formers(&self.formers, &gained)
-            .expect("as many");
+            .set_previous_owners(&self.previous_owners, &gained)
+            .expect("cannot write the previous owners");
     }
 
-    /// What the agent's maps say by now.
-    pub(crate) fn said(&self) -> Said {
-        self.agent.said()
+    /// Returns the current contents of the maps that the agent writes.
+    pub(crate) fn agent_map_snapshot(&self) -> AgentMapSnapshot {
+        self.agent_maps.snapshot()
     }
 
-    /// Lets the drain window pass: slots forget their previous backends, services their former
-    /// tables, and replies of local backends are restored without records.
-    pub(crate) fn pass_window(&mut self) {
-        // Else it would depend on how long the scene took.
-        self.agent.age();
-        self.datapath.settle().expect("maps that take it");
+    /// Ends the drain window. Slots forget their previous backends, services drop their previous
+    /// tables, and local backends switch to stateless reverse NAT.
+    pub(crate) fn end_drain_window(&mut self) {
+        // Update the slots directly, so that the result does not depend on how long the scenario
+        // took.
+        self.agent_maps.end_drain_windows();
+        self.datapath
+            .process_timers()
+            .expect("cannot write the maps");
     }
 
-    /// Settles all slots that are looked up, as a scan of the flow table does that finds no
-    /// record which names another backend. Here there may be some, which count no more.
-    pub(crate) fn scan(&mut self) {
-        self.agent.clear();
+    /// Clears the stale-entries flag of every slot, as a flow table scan does when it finds no
+    /// entry for a different backend. Unlike a real scan, this one may leave such entries behind,
+    /// and the program then ignores them.
+    pub(crate) fn simulate_flow_table_scan(&mut self) {
+        self.agent_maps.clear_stale_entry_flags();
     }
 
-    /// Runs the program of a hook on a frame.
-    pub(crate) fn run(&mut self, hook: Hook, device: &Device, frame: &[u8]) -> Made {
-        let index = interface(device.name);
-        let made = self
+    /// Runs the program of `hook` on a frame with BPF_PROG_TEST_RUN.
+    pub(crate) fn run_on_frame(
+        &mut self,
+        hook: Hook,
+        device: &Device,
+        frame: &[u8],
+    ) -> ProgramOutput {
+        let index = ifindex_of(device.name);
+        let output = self
             .datapath
             .test_run(hook, frame, index)
             .unwrap_or_else(|error| panic!("{}: {frame:02x?}: {error}", hook.name()));
-        // The reference has no host flows; the packet tier covers them.
+        // The model does not track the host's own connections, so delete their entries. The
+        // `packet` tier tests them.
         if hook == Hook::TcEgress {
             let host_flows = self.host_flows.get_mut();
             let tuples: Vec<Key> = host_flows.keys().flatten().collect();
             for tuple in tuples {
-                host_flows.remove(&tuple).expect("a host flow");
+                host_flows
+                    .remove(&tuple)
+                    .expect("cannot remove a host flow");
             }
         }
-        Made {
-            act: Act::of(hook, made.action),
-            bytes: made.bytes,
+        ProgramOutput {
+            action: HookAction::from_return_code(hook, output.action),
+            bytes: output.bytes,
         }
     }
 
-    /// The record that the program has of a flow.
-    pub(crate) fn flow(&self, tuple: &Tuple) -> Option<Flow> {
-        let key = key(tuple);
-        let record = self.records.iter().find(|record| record.tuple == key);
-        record.as_ref().map(flow)
+    /// Returns the program's flow entry for a client tuple.
+    pub(crate) fn flow_entry(&self, tuple: &Tuple) -> Option<Flow> {
+        let key = to_map_key(tuple);
+        let entry = self.flow_table.iter().find(|entry| entry.tuple == key);
+        entry.as_ref().map(to_model_flow)
     }
 
-    pub(crate) fn flows(&self) -> BTreeMap<Tuple, Flow> {
-        let records = self.records.iter();
+    pub(crate) fn flow_entries(&self) -> BTreeMap<Tuple, Flow> {
+        let records = self.flow_table.iter();
         records
-            .map(|record| (tuple(&record.tuple), flow(&record)))
+            .map(|entry| (to_model_tuple(&entry.tuple), to_model_flow(&entry)))
             .collect()
     }
 
-    pub(crate) fn replies(&self) -> BTreeMap<Tuple, Reply> {
-        let records = self.records.iter();
-        let replies = records.filter_map(|record| {
-            let reply = Reply {
-                flow: tuple(&record.tuple),
-                backend: record.flow.backend.0,
-                service: record.service,
-                fresh_until: record.fresh_until,
+    pub(crate) fn reply_entries(&self) -> BTreeMap<Tuple, ReplyEntry> {
+        let records = self.flow_table.iter();
+        let replies = records.filter_map(|entry| {
+            let reply = ReplyEntry {
+                client_tuple: to_model_tuple(&entry.tuple),
+                backend_id: entry.flow.backend.0,
+                service_index: entry.service,
+                skip_refresh_until: entry.skip_refresh_until,
             };
-            Some((tuple(&record.reply?), reply))
+            Some((to_model_tuple(&entry.reply_tuple?), reply))
         });
         replies.collect()
     }
 
-    pub(crate) fn direct(&self) -> BTreeMap<Tuple, Direct> {
-        all(&self.direct, |value| Direct {
-            seen: seen(value.state),
-            expires: value.expires,
+    pub(crate) fn pod_ip_entries(&self) -> BTreeMap<Tuple, PodIpConnection> {
+        read_all_entries(&self.pod_ip_connections, |value| PodIpConnection {
+            state: to_model_state(value.state),
+            expiry_tick: value.expires,
         })
     }
 
-    pub(crate) fn fragments(&self) -> BTreeMap<Tuple, Note> {
+    pub(crate) fn fragment_entries(&self) -> BTreeMap<Tuple, FragmentPorts> {
         let port = |word: u64| u16::from_be(word as u16);
-        let notes = all(&self.fragments, |value| Note {
+        let entries = read_all_entries(&self.fragments, |value| FragmentPorts {
             sport: port(value),
             dport: port(value >> 16),
-            expires: (value >> 32) as u32,
+            expiry_tick: (value >> 32) as u32,
         });
-        let notes = notes.into_iter().map(|(mut key, note)| {
+        let entries = entries.into_iter().map(|(mut key, ports)| {
             if key.dst.is_ipv6() {
-                // An identification of 32 bits, in the order of the header.
+                // The port fields hold the 32-bit IPv6 fragment ID in header byte order. The model
+                // stores the low half first.
                 mem::swap(&mut key.sport, &mut key.dport);
             }
-            (key, note)
+            (key, ports)
         });
-        notes.collect()
+        entries.collect()
     }
 
-    pub(crate) fn affinity(&self) -> BTreeMap<(u32, IpAddr), Last> {
+    pub(crate) fn affinity_entries(&self) -> BTreeMap<(u32, IpAddr), AffinityEntry> {
         let table = self.affinity.borrow();
-        let entries = table.iter().map(|entry| entry.expect("an entry"));
+        let entries = table
+            .iter()
+            .map(|entry| entry.expect("cannot read AFFINITY"));
         entries
-            .map(|(client, last)| {
-                let last = Last {
-                    backend: last.backend().0,
-                    expires: (last.0 >> 32) as u32,
+            .map(|(client, affinity)| {
+                let affinity = AffinityEntry {
+                    backend_id: affinity.backend().0,
+                    expiry_tick: (affinity.0 >> 32) as u32,
                 };
-                ((client.service, client.addr.to_ip()), last)
+                ((client.service, client.addr.to_ip()), affinity)
             })
             .collect()
     }
 
-    pub(crate) fn verdicts(&self) -> Verdicts {
-        let counts = self.datapath.verdicts().expect("a map that can be read");
+    pub(crate) fn verdict_counters(&self) -> VerdictCounters {
+        let counts = self
+            .datapath
+            .verdict_counts()
+            .expect("cannot read the verdict counters");
         counts
             .into_iter()
             .map(|(hook, verdict, count)| ((hook, verdict), (count.packets, count.bytes)))
             .collect()
     }
 
-    pub(crate) fn service_count(&self, index: u32) -> Stats {
-        self.datapath.service_stats(index).expect("a service")
+    pub(crate) fn service_stats(&self, index: u32) -> Stats {
+        self.datapath
+            .service_stats(index)
+            .expect("cannot read the service's counters")
     }
 
-    pub(crate) fn backend_count(&self, id: u32) -> Stats {
+    pub(crate) fn backend_stats(&self, id: u32) -> Stats {
         let index = lb_common::BackendId(id).index();
-        self.datapath.backend_stats(index).expect("a backend")
+        self.datapath
+            .backend_stats(index)
+            .expect("cannot read the backend's counters")
     }
 }
 
-/// Whether the kernel takes a frame for a test run: it must be as long as an Ethernet
-/// header, and at TC hold the network header that its EtherType announces.
-pub(crate) fn takes(hook: Hook, frame: &[u8]) -> bool {
+/// Returns whether BPF_PROG_TEST_RUN accepts a frame. The frame must hold an Ethernet header and,
+/// at TC, also the IP header that its EtherType announces.
+pub(crate) fn test_run_accepts(hook: Hook, frame: &[u8]) -> bool {
     let header = match frame.get(12..14) {
         None => return false,
         Some([0x08, 0x00]) => 20,
@@ -288,8 +335,8 @@ pub(crate) fn takes(hook: Hook, frame: &[u8]) -> bool {
     hook == Hook::Xdp || frame.len() >= 14 + header
 }
 
-/// The clock that the program reads, in nanoseconds.
-pub(crate) fn clock() -> u64 {
-    let time = clock_gettime(ClockId::CLOCK_MONOTONIC_COARSE).expect("a clock");
+/// Returns the time in nanoseconds of `CLOCK_MONOTONIC_COARSE`, the clock that the program reads.
+pub(crate) fn coarse_clock_ns() -> u64 {
+    let time = clock_gettime(ClockId::CLOCK_MONOTONIC_COARSE).expect("cannot read the clock");
     time.tv_sec() as u64 * 1_000_000_000 + time.tv_nsec() as u64
 }

@@ -1,103 +1,114 @@
-//! The node under test as the reference knows it: whose an address is, and where packets leave.
+//! The reference model's view of the node under test: which node owns an address, and how packets
+//! are routed.
 
 use std::net::{IpAddr, Ipv6Addr};
 
-pub(crate) use crate::common::node::{DEVICES, Device, PODS, find, host_of};
-use crate::common::node::{KNOWN, PEERS, neighbour_mac};
+pub(crate) use crate::common::node::{
+    DEVICES, Device, LOCAL_POD_HOSTS, find_device, host_in_subnet,
+};
+use crate::common::node::{PEER_NODES, RESOLVED_NEIGHBOURS, neighbour_mac};
 
-/// Where a packet leaves.
+/// The result of a route lookup: the egress interface and the next hop.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Route {
     pub(crate) device: &'static Device,
-    /// The next hop's link address, if the kernel knows it.
-    pub(crate) neighbour: Option<[u8; 6]>,
+    /// The next hop's MAC address, if the kernel has a neighbour entry for it.
+    pub(crate) next_hop_mac: Option<[u8; 6]>,
 }
 
-/// Why a packet is not routed.
+/// The reason why a route lookup fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Unroutable {
-    /// The kernel does not forward on the interface that it came in by.
+pub(crate) enum RouteError {
+    /// IP forwarding is disabled on the ingress interface.
     ForwardingOff,
-    /// There is no route, or one to the host itself.
+    /// The destination has no route, or is one of the host's own addresses.
     NoRoute,
 }
 
-pub(crate) fn is_host(ip: IpAddr) -> bool {
+pub(crate) fn is_host_address(ip: IpAddr) -> bool {
     DEVICES
         .iter()
-        .any(|device| ip == IpAddr::V4(device.v4) || ip == IpAddr::V6(device.v6))
+        .any(|device| ip == IpAddr::V4(device.ipv4_addr) || ip == IpAddr::V6(device.ipv6_addr))
 }
 
-/// Whether an address is a pod's of this node.
-pub(crate) fn is_pod(ip: IpAddr) -> bool {
-    PODS.clone().any(|n| {
-        let pods = find("pods");
-        ip == host_of(pods, n, false) || ip == host_of(pods, n, true)
+/// Returns whether `ip` belongs to a pod on this node.
+pub(crate) fn is_local_pod(ip: IpAddr) -> bool {
+    LOCAL_POD_HOSTS.clone().any(|n| {
+        let pods = find_device("pods");
+        ip == host_in_subnet(pods, n, false) || ip == host_in_subnet(pods, n, true)
     })
 }
 
-/// The node that an address elsewhere is on, with its own address on a LAN of this one: a peer has
-/// its own, and one that answers no ARP all others but 192.168.56.103, which is nobody's.
-pub(crate) fn peer_of(ip: IpAddr) -> Option<(&'static str, IpAddr)> {
-    let is = |device, n| ip == host_of(find(device), n, ip.is_ipv6());
-    let mut peers = PEERS.into_iter();
+/// Returns the name and on-link IPv4 address of the node that hosts a remote address. Each peer
+/// hosts its own address. Host 103 on the uplink belongs to no node. All other addresses belong to
+/// the peer that does not answer ARP.
+pub(crate) fn peer_hosting(ip: IpAddr) -> Option<(&'static str, IpAddr)> {
+    let ip_is_host = |device, n| ip == host_in_subnet(find_device(device), n, ip.is_ipv6());
+    let mut peers = PEER_NODES.into_iter();
     let (name, device, n) = peers
-        .find(|(_, device, n)| is(device, *n))
-        .unwrap_or(PEERS[1]);
-    let known = !is("uplink", 103);
-    known.then(|| (name, host_of(find(device), n, false)))
+        .find(|(_, device, n)| ip_is_host(device, *n))
+        .unwrap_or(PEER_NODES[1]);
+    let has_node = !ip_is_host("uplink", 103);
+    has_node.then(|| (name, host_in_subnet(find_device(device), n, false)))
 }
 
-/// The node that had an address before this one, by its own address: one that is there, one
-/// that answers no ARP, none.
-pub(crate) fn former_of(vip: IpAddr) -> Option<IpAddr> {
-    let uplink = find("uplink");
-    let is = |n: u8| vip == host_of(uplink, n, vip.is_ipv6());
-    if is(12) {
-        Some(host_of(uplink, 102, false))
-    } else if is_host(vip) {
-        Some(host_of(uplink, 250, vip.is_ipv6()))
+/// Returns the address of the node that previously owned `vip`. Host 12 on the uplink came from a
+/// reachable peer, and the node's own addresses from the peer that does not answer ARP. Other VIPs
+/// have no previous owner.
+pub(crate) fn previous_owner_of(vip: IpAddr) -> Option<IpAddr> {
+    let uplink = find_device("uplink");
+    let vip_is_host = |n: u8| vip == host_in_subnet(uplink, n, vip.is_ipv6());
+    if vip_is_host(12) {
+        Some(host_in_subnet(uplink, 102, false))
+    } else if is_host_address(vip) {
+        Some(host_in_subnet(uplink, 250, vip.is_ipv6()))
     } else {
         None
     }
 }
 
-/// What the kernel's tables say of a packet that came in by `ingress`.
-pub(crate) fn route(ingress: &Device, src: IpAddr, dst: IpAddr) -> Result<Route, Unroutable> {
-    // Link-local, loopback and multicast IPv6 is no router's (RFC 4291 section 2.5.6).
-    let bound = |ip: IpAddr| match ip {
+/// Models the kernel's FIB lookup for a packet that arrived on `ingress`.
+pub(crate) fn lookup_route(
+    ingress: &Device,
+    src: IpAddr,
+    dst: IpAddr,
+) -> Result<Route, RouteError> {
+    // Routers do not forward link-local, loopback or multicast IPv6 addresses (RFC 4291 section
+    // 2.5.6).
+    let is_unforwardable = |ip: IpAddr| match ip {
         IpAddr::V4(_) => false,
         IpAddr::V6(ip) => {
             ip.is_unicast_link_local() || ip.is_multicast() || ip == Ipv6Addr::LOCALHOST
         }
     };
-    if bound(src) || bound(dst) {
-        return Err(Unroutable::NoRoute);
+    if is_unforwardable(src) || is_unforwardable(dst) {
+        return Err(RouteError::NoRoute);
     }
-    if !ingress.forwards {
-        return Err(Unroutable::ForwardingOff);
+    if !ingress.forwarding_enabled {
+        return Err(RouteError::ForwardingOff);
     }
     let on_link = |device: &&Device| match dst {
         IpAddr::V4(dst) => {
             let last = dst.octets()[3];
-            dst.octets()[..3] == device.v4.octets()[..3] && last != 255
+            dst.octets()[..3] == device.ipv4_addr.octets()[..3] && last != 255
         }
-        // Host part 0 is the routers' anycast address, this one's too.
+        // Interface identifier 0 is the subnet-router anycast address, which is local to this node
+        // too.
         IpAddr::V6(dst) => {
-            dst.segments()[..4] == device.v6.segments()[..4] && dst.segments()[4..] != [0; 4]
+            dst.segments()[..4] == device.ipv6_addr.segments()[..4] && dst.segments()[4..] != [0; 4]
         }
     };
     let device = DEVICES
         .iter()
         .find(on_link)
-        .filter(|_| !is_host(dst))
-        .ok_or(Unroutable::NoRoute)?;
-    let known = KNOWN.into_iter().find(|&n| {
-        // Pods answer for themselves; nobody else is there.
-        device.name != "pods" && dst == host_of(device, n, dst.is_ipv6())
+        .filter(|_| !is_host_address(dst))
+        .ok_or(RouteError::NoRoute)?;
+    let resolved_host = RESOLVED_NEIGHBOURS.into_iter().find(|&n| {
+        // The pod network has no static neighbour entries.
+        device.name != "pods" && dst == host_in_subnet(device, n, dst.is_ipv6())
     });
     Ok(Route {
         device,
-        neighbour: known.map(|n| neighbour_mac(device, n)),
+        next_hop_mac: resolved_host.map(|n| neighbour_mac(device, n)),
     })
 }

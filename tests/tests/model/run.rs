@@ -1,4 +1,5 @@
-//! One scene, by the program and by the reference, and the first thing they differ in.
+//! Runs one scenario through both the program and the reference model, and reports the first
+//! difference.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,243 +11,288 @@ use std::{
 use lb_common::{Hook, Verdict, config::REFUSALS_PER_SECOND, verdict::Fate};
 
 use crate::{
-    common::program::difference,
-    loaded_program::{self, Made, Subject, Verdicts},
+    common::program::describe_frame_difference,
+    loaded_program::{self, LoadedProgram, ProgramOutput, VerdictCounters},
     node,
-    reference::{self, Input, Outcome, State, entries},
+    reference::{self, Input, ModelState, Outcome, entries},
     scenario::Step,
     wire::Tuple,
 };
 
-/// Shift from the clock's nanoseconds to ticks.
-const TICK: u32 = 30;
-/// Time before the end of a tick in which no packet is sent, so that program and
-/// reference read the same tick. A coarse clock advances every 1 to 10 ms.
-const MARGIN: u64 = 12_000_000;
+/// The right shift that converts nanoseconds into ticks of the flow clock (about 1.07 s each).
+const TICK_SHIFT: u32 = 30;
+/// No packet is sent during this many nanoseconds before the end of a tick, so that the program and
+/// the model read the same tick. The coarse clock advances only every 1 to 10 ms.
+const TICK_MARGIN_NS: u64 = 12_000_000;
 
-/// What program and reference differ in.
+/// A mismatch between the program and the reference model.
 #[derive(Clone, Debug)]
 pub(crate) struct Difference {
-    /// The step at which it shows.
-    pub(crate) step: usize,
-    /// In a few words.
-    pub(crate) what: String,
-    /// At length.
+    /// The index of the step at which the mismatch was detected.
+    pub(crate) step_index: usize,
+    /// A one-line description of the mismatch.
+    pub(crate) summary: String,
+    /// The expected and actual values in full.
     pub(crate) detail: String,
 }
 
-/// Why a scene did not run to its end.
+/// The reason why a scenario stopped before its last step.
 #[derive(Debug)]
-pub(crate) enum Stopped {
-    Differs(Difference),
-    /// The clock went on to the next tick during a packet; once more, then.
-    Ticked,
+pub(crate) enum ScenarioError {
+    Mismatch(Difference),
+    /// The clock advanced to the next tick while a packet was being processed, so the results
+    /// cannot be compared.
+    ClockTicked,
 }
 
-/// A scene under way.
-pub(crate) struct Run<'a> {
-    pub(crate) subject: &'a mut Subject,
-    pub(crate) state: State,
-    expected: Verdicts,
-    before: Verdicts,
-    steps: usize,
-    /// Counters are compared after every packet rather than at the end.
-    careful: bool,
-    refused: &'a mut Refused,
+/// A scenario in progress: the loaded program and the model state that must match it.
+pub(crate) struct ScenarioRun<'a> {
+    pub(crate) program: &'a mut LoadedProgram,
+    pub(crate) model: ModelState,
+    expected_verdicts: VerdictCounters,
+    initial_verdicts: VerdictCounters,
+    steps_run: usize,
+    /// Whether verdict counters are compared after every packet instead of only at the end.
+    check_every_packet: bool,
+    refusals: &'a mut RefusalThrottle,
 }
 
-/// Refusals of this tick, which are limited. What the limit does is not in question here,
-/// so it is never reached.
+/// Counts the packets refused with a TCP RST or an ICMP error in the current tick. The program
+/// rate-limits refusals and the model does not, so the test pauses before it reaches the limit.
 #[derive(Debug, Default)]
-pub(crate) struct Refused {
+pub(crate) struct RefusalThrottle {
     tick: u32,
     count: u32,
 }
 
-impl Refused {
-    fn add(&mut self, tick: u32) {
+impl RefusalThrottle {
+    fn count_refusal(&mut self, tick: u32) {
         if self.tick != tick {
             *self = Self { tick, count: 0 };
         }
         self.count += 1;
         if self.count > REFUSALS_PER_SECOND - 100 {
-            wait_for_next(loaded_program::clock());
+            wait_for_next_tick(loaded_program::coarse_clock_ns());
         }
     }
 }
 
-fn wait_for_next(now: u64) {
-    let next = ((now >> TICK) + 1) << TICK;
-    thread::sleep(Duration::from_nanos(next - now + MARGIN));
+fn wait_for_next_tick(now: u64) {
+    let next = ((now >> TICK_SHIFT) + 1) << TICK_SHIFT;
+    thread::sleep(Duration::from_nanos(next - now + TICK_MARGIN_NS));
 }
 
-/// The current tick, not about to end.
-fn tick() -> u32 {
-    let now = loaded_program::clock();
-    if (now + MARGIN) >> TICK != now >> TICK {
-        wait_for_next(now);
+/// Returns the current tick. If that tick is about to end, waits for the next one first.
+fn stable_tick() -> u32 {
+    let now = loaded_program::coarse_clock_ns();
+    if (now + TICK_MARGIN_NS) >> TICK_SHIFT != now >> TICK_SHIFT {
+        wait_for_next_tick(now);
     }
-    (loaded_program::clock() >> TICK) as u32
+    (loaded_program::coarse_clock_ns() >> TICK_SHIFT) as u32
 }
 
-impl<'a> Run<'a> {
-    /// Begins with nothing in force and nothing remembered.
-    pub(crate) fn new(subject: &'a mut Subject, refused: &'a mut Refused, careful: bool) -> Self {
-        subject.clear();
-        let mut state = State::default();
-        // What the agent has left in the maps counts in scenes without services, too.
-        state.take(subject.said());
+impl<'a> ScenarioRun<'a> {
+    /// Starts a scenario with no services and empty flow tables.
+    pub(crate) fn new(
+        program: &'a mut LoadedProgram,
+        refusals: &'a mut RefusalThrottle,
+        check_every_packet: bool,
+    ) -> Self {
+        program.clear_services_and_flows();
+        let mut state = ModelState::default();
+        // Load the agent's maps now, because their leftover contents also affect scenarios that
+        // configure no services.
+        state.load_agent_maps(program.agent_map_snapshot());
         Self {
-            before: subject.verdicts(),
-            subject,
-            state,
-            expected: Verdicts::new(),
-            steps: 0,
-            careful,
-            refused,
+            initial_verdicts: program.verdict_counters(),
+            program,
+            model: state,
+            expected_verdicts: VerdictCounters::new(),
+            steps_run: 0,
+            check_every_packet,
+            refusals,
         }
     }
 
-    /// Lets both take a step; gives the verdict on a packet.
-    pub(crate) fn step(&mut self, step: &Step) -> Result<Option<Verdict>, Stopped> {
-        self.steps += 1;
+    /// Applies one step to the program and to the model. Returns the verdict if the step is a
+    /// packet.
+    pub(crate) fn run_step(&mut self, step: &Step) -> Result<Option<Verdict>, ScenarioError> {
+        self.steps_run += 1;
         match step {
             Step::Packet {
                 hook,
                 device,
                 frame,
-            } => return self.packet(*hook, device, frame).map(Some),
-            Step::Services(services) => {
-                let image = self.subject.configure(services);
-                self.state.configure(services, &image, self.subject.said());
+            } => return self.run_packet(*hook, device, frame).map(Some),
+            Step::SetServices(services) => {
+                let image = self.program.apply_services(services);
+                self.model
+                    .apply_services(services, &image, self.program.agent_map_snapshot());
                 return Ok(None);
             }
-            Step::Window => self.subject.pass_window(),
-            Step::Scan => self.subject.scan(),
-            Step::TakeOver => self.subject.take_over(),
+            Step::EndDrainWindow => self.program.end_drain_window(),
+            Step::ScanFlowTable => self.program.simulate_flow_table_scan(),
+            Step::TakeOverVips => self.program.take_over_vips(),
         }
-        self.state.take(self.subject.said());
+        self.model
+            .load_agent_maps(self.program.agent_map_snapshot());
         Ok(None)
     }
 
-    fn packet(&mut self, hook: Hook, device: &str, frame: &[u8]) -> Result<Verdict, Stopped> {
+    fn run_packet(
+        &mut self,
+        hook: Hook,
+        device: &str,
+        frame: &[u8],
+    ) -> Result<Verdict, ScenarioError> {
         let input = Input {
             hook,
-            device: node::find(device),
+            device: node::find_device(device),
             frame,
-            now: tick(),
+            now: stable_tick(),
         };
-        let made = self.subject.run(hook, input.device, frame);
-        if (loaded_program::clock() >> TICK) as u32 != input.now {
-            return Err(Stopped::Ticked);
+        let output = self.program.run_on_frame(hook, input.device, frame);
+        if (loaded_program::coarse_clock_ns() >> TICK_SHIFT) as u32 != input.now {
+            return Err(ScenarioError::ClockTicked);
         }
-        let choice = |tuple: &Tuple| self.subject.flow(tuple);
-        let outcome = match reference::process(&mut self.state, &input, &choice) {
+        let program_flow = |tuple: &Tuple| self.program.flow_entry(tuple);
+        let outcome = match reference::process_frame(&mut self.model, &input, &program_flow) {
             Ok(outcome) => outcome,
-            Err(breach) => {
-                return Err(self.differs(&breach, format!("  program {:?}", made.act)));
+            Err(violation) => {
+                return Err(
+                    self.mismatch_error(&violation, format!("  program {:?}", output.action))
+                );
             }
         };
-        let counts = self.expected.entry((hook, outcome.verdict)).or_default();
+        let counts = self
+            .expected_verdicts
+            .entry((hook, outcome.verdict))
+            .or_default();
         counts.0 += 1;
-        counts.1 += outcome.counted as u64;
+        counts.1 += outcome.counted_bytes as u64;
         if outcome.verdict.fate() == Fate::Refuse {
-            self.refused.add(input.now);
+            self.refusals.count_refusal(input.now);
         }
-        if let Some(what) = disagreement(&outcome, &made) {
-            let seen = self.counted_since(&self.before, &self.expected);
-            let detail = show(&input, &outcome, &made, &seen);
-            return Err(self.differs(&what, detail));
+        if let Some(summary) = find_output_mismatch(&outcome, &output) {
+            let actual =
+                self.describe_unexpected_verdicts(&self.initial_verdicts, &self.expected_verdicts);
+            let detail = describe_outcomes(&input, &outcome, &output, &actual);
+            return Err(self.mismatch_error(&summary, detail));
         }
-        if self.careful
-            && let Err(Stopped::Differs(mut difference)) = self.verdicts()
+        if self.check_every_packet
+            && let Err(ScenarioError::Mismatch(mut difference)) = self.compare_verdict_counters()
         {
-            let detail = show(&input, &outcome, &made, "");
+            let detail = describe_outcomes(&input, &outcome, &output, "");
             difference.detail = format!("{}\n{detail}", difference.detail);
-            return Err(Stopped::Differs(difference));
+            return Err(ScenarioError::Mismatch(difference));
         }
         Ok(outcome.verdict)
     }
 
-    fn differs(&self, what: &str, detail: String) -> Stopped {
-        Stopped::Differs(Difference {
-            step: self.steps - 1,
-            what: what.into(),
+    fn mismatch_error(&self, summary: &str, detail: String) -> ScenarioError {
+        ScenarioError::Mismatch(Difference {
+            step_index: self.steps_run - 1,
+            summary: summary.into(),
             detail,
         })
     }
 
-    /// Compares everything that both remember and count.
-    pub(crate) fn finish(self) -> Result<(), Stopped> {
-        self.verdicts()?;
-        // A cell has room for so many bits of a tick.
-        let flows = self.state.flows.iter().map(|(tuple, flow)| {
-            let expires = flow.expires & 0xff_ffff;
-            (*tuple, entries::Flow { expires, ..*flow })
+    /// Compares all tables and counters of the program with those of the model.
+    pub(crate) fn compare_final_state(self) -> Result<(), ScenarioError> {
+        self.compare_verdict_counters()?;
+        // A flow table entry stores only the low 24 bits of the expiry tick.
+        let flows = self.model.flows.iter().map(|(tuple, flow)| {
+            let expires = flow.expiry_tick & 0xff_ffff;
+            (
+                *tuple,
+                entries::Flow {
+                    expiry_tick: expires,
+                    ..*flow
+                },
+            )
         });
-        self.same("flows", &flows.collect(), &self.subject.flows())?;
-        self.same("replies", &self.state.replies, &self.subject.replies())?;
-        self.same("direct", &self.state.direct, &self.subject.direct())?;
-        self.same(
-            "fragments",
-            &self.state.fragments,
-            &self.subject.fragments(),
+        self.compare_maps("flows", &flows.collect(), &self.program.flow_entries())?;
+        self.compare_maps(
+            "replies",
+            &self.model.replies,
+            &self.program.reply_entries(),
         )?;
-        // What services that are gone have left behind does not matter.
-        let (mut expected, mut seen) = (self.state.last.clone(), self.subject.affinity());
-        for affinity in [&mut expected, &mut seen] {
-            affinity.retain(|(service, _), _| self.state.tables.contains_key(service));
+        self.compare_maps(
+            "pod IP connections",
+            &self.model.pod_ip_connections,
+            &self.program.pod_ip_entries(),
+        )?;
+        self.compare_maps(
+            "fragments",
+            &self.model.fragments,
+            &self.program.fragment_entries(),
+        )?;
+        // Ignore the affinity entries of deleted services.
+        let (mut expected, mut actual) =
+            (self.model.affinity.clone(), self.program.affinity_entries());
+        for affinity in [&mut expected, &mut actual] {
+            affinity.retain(|(service, _), _| self.model.slot_tables.contains_key(service));
         }
-        self.same("affinities", &expected, &seen)?;
-        let services = self.state.services.keys();
-        let seen = services.map(|&index| (index, self.subject.service_count(index)));
-        self.same("service counters", &self.state.services, &seen.collect())?;
-        let backends = self.state.backend_counts.keys();
-        let seen = backends.map(|&id| (id, self.subject.backend_count(id)));
-        self.same(
+        self.compare_maps("affinities", &expected, &actual)?;
+        let services = self.model.service_stats.keys();
+        let actual = services.map(|&index| (index, self.program.service_stats(index)));
+        self.compare_maps(
+            "service counters",
+            &self.model.service_stats,
+            &actual.collect(),
+        )?;
+        let backends = self.model.backend_stats.keys();
+        let actual = backends.map(|&id| (id, self.program.backend_stats(id)));
+        self.compare_maps(
             "backend counters",
-            &self.state.backend_counts,
-            &seen.collect(),
+            &self.model.backend_stats,
+            &actual.collect(),
         )
     }
 
-    fn verdicts(&self) -> Result<(), Stopped> {
-        let seen = since(&self.before, &self.subject.verdicts());
-        self.same("verdict counters", &self.expected, &seen)
+    fn compare_verdict_counters(&self) -> Result<(), ScenarioError> {
+        let actual = verdict_deltas(&self.initial_verdicts, &self.program.verdict_counters());
+        self.compare_maps("verdict counters", &self.expected_verdicts, &actual)
     }
 
-    fn counted_since(&self, before: &Verdicts, expected: &Verdicts) -> String {
-        let seen = since(before, &self.subject.verdicts());
-        let differs = |key: &(Hook, Verdict)| expected.get(key) != seen.get(key);
-        let more = seen.keys().filter(|key| differs(key));
-        more.map(|(hook, verdict)| format!("{} {verdict} ", hook.name()))
+    fn describe_unexpected_verdicts(
+        &self,
+        before: &VerdictCounters,
+        expected: &VerdictCounters,
+    ) -> String {
+        let actual = verdict_deltas(before, &self.program.verdict_counters());
+        let differs = |key: &(Hook, Verdict)| expected.get(key) != actual.get(key);
+        let differing = actual.keys().filter(|key| differs(key));
+        differing
+            .map(|(hook, verdict)| format!("{} {verdict} ", hook.name()))
             .collect()
     }
 
-    fn same<K: Ord + Debug, V: PartialEq + Debug>(
+    fn compare_maps<K: Ord + Debug, V: PartialEq + Debug>(
         &self,
-        what: &str,
+        label: &str,
         expected: &BTreeMap<K, V>,
-        seen: &BTreeMap<K, V>,
-    ) -> Result<(), Stopped> {
-        if expected == seen {
+        actual: &BTreeMap<K, V>,
+    ) -> Result<(), ScenarioError> {
+        if expected == actual {
             return Ok(());
         }
-        let keys: BTreeSet<_> = expected.keys().chain(seen.keys()).collect();
+        let keys: BTreeSet<_> = expected.keys().chain(actual.keys()).collect();
         let mut detail = String::new();
         for key in keys {
-            let (reference, program) = (expected.get(key), seen.get(key));
-            if reference != program {
-                detail +=
-                    &format!("  {key:?}\n    reference {reference:?}\n    program   {program:?}\n");
+            let (model_value, program_value) = (expected.get(key), actual.get(key));
+            if model_value != program_value {
+                detail += &format!(
+                    "  {key:?}\n    reference {model_value:?}\n    program   {program_value:?}\n"
+                );
             }
         }
-        Err(self.differs(&format!("{what} differ"), detail))
+        Err(self.mismatch_error(&format!("{label} differ"), detail))
     }
 }
 
-/// What was counted between two readings.
-fn since(before: &Verdicts, after: &Verdicts) -> Verdicts {
+/// Returns the nonzero increases of the verdict counters between two readings.
+fn verdict_deltas(before: &VerdictCounters, after: &VerdictCounters) -> VerdictCounters {
     after
         .iter()
         .map(|(key, (packets, bytes))| {
@@ -257,56 +303,71 @@ fn since(before: &Verdicts, after: &Verdicts) -> Verdicts {
         .collect()
 }
 
-/// In what action or bytes differ.
-fn disagreement(outcome: &Outcome, made: &Made) -> Option<String> {
-    let (verdict, expected) = (outcome.verdict, &outcome.out);
-    if outcome.act != made.act {
-        return Some(format!("{verdict}: {:?}, not {:?}", outcome.act, made.act));
+/// Returns a summary of the mismatch if the program's action or output bytes differ from the
+/// model's.
+fn find_output_mismatch(outcome: &Outcome, output: &ProgramOutput) -> Option<String> {
+    let (verdict, expected) = (outcome.verdict, &outcome.output);
+    if outcome.action != output.action {
+        return Some(format!(
+            "{verdict}: expected {:?}, got {:?}",
+            outcome.action, output.action
+        ));
     }
-    let mut seen = made.bytes.clone();
-    for &at in &expected.loose {
-        // Both are zero in one's complement.
-        if seen.get(at..at + 2) == Some(&[0xff; 2][..]) && expected.bytes[at..at + 2] == [0; 2] {
-            seen[at..at + 2].fill(0);
+    let mut actual = output.bytes.clone();
+    for &offset in &expected.either_zero_offsets {
+        // 0x0000 and 0xffff both represent zero in one's complement arithmetic.
+        if actual.get(offset..offset + 2) == Some(&[0xff; 2][..])
+            && expected.bytes[offset..offset + 2] == [0; 2]
+        {
+            actual[offset..offset + 2].fill(0);
         }
     }
-    (seen != expected.bytes).then(|| format!("{verdict}: other bytes"))
+    (actual != expected.bytes).then(|| format!("{verdict}: output bytes differ"))
 }
 
-/// Both outcomes, and where their bytes differ.
-fn show(input: &Input<'_>, outcome: &Outcome, made: &Made, counted: &str) -> String {
+/// Formats the results of the model and the program for one packet, with the offsets at which their
+/// bytes differ.
+fn describe_outcomes(
+    input: &Input<'_>,
+    outcome: &Outcome,
+    output: &ProgramOutput,
+    counted_verdicts: &str,
+) -> String {
     format!(
-        "  {} at {}, {} bytes\n  reference {} {:?}\n  program   {counted}{:?}\n{}",
+        "  {} at {}, {} bytes\n  reference {} {:?}\n  program   {counted_verdicts}{:?}\n{}",
         input.hook.name(),
         input.device.name,
         input.frame.len(),
         outcome.verdict,
-        outcome.act,
-        made.act,
-        difference(&outcome.out.bytes, &made.bytes),
+        outcome.action,
+        output.action,
+        describe_frame_difference(&outcome.output.bytes, &output.bytes),
     )
 }
 
-/// Runs a whole scene, as often as the clock demands.
-pub(crate) fn scene(
-    subject: &mut Subject,
-    refused: &mut Refused,
+/// Runs a complete scenario. Restarts it whenever the clock ticks while a packet is being
+/// processed.
+pub(crate) fn run_scenario(
+    program: &mut LoadedProgram,
+    refusals: &mut RefusalThrottle,
     steps: &[Step],
 ) -> Result<(), Difference> {
     let deadline = Instant::now() + Duration::from_secs(60);
     loop {
-        let mut run = Run::new(subject, refused, true);
+        let mut run = ScenarioRun::new(program, refusals, true);
         let mut result = Ok(());
         for step in steps {
-            result = run.step(step).map(drop);
+            result = run.run_step(step).map(drop);
             if result.is_err() {
                 break;
             }
         }
-        match result.and_then(|()| run.finish()) {
+        match result.and_then(|()| run.compare_final_state()) {
             Ok(()) => return Ok(()),
-            Err(Stopped::Differs(difference)) => return Err(difference),
-            Err(Stopped::Ticked) => assert!(Instant::now() < deadline, "the machine is too slow"),
+            Err(ScenarioError::Mismatch(difference)) => return Err(difference),
+            Err(ScenarioError::ClockTicked) => {
+                assert!(Instant::now() < deadline, "the machine is too slow")
+            }
         }
     }
 }

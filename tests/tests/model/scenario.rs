@@ -1,4 +1,4 @@
-//! A scene: services, packets and changes in their order, as text and as data.
+//! Scenarios: sequences of service configurations, packets and agent events, and their text format.
 
 use std::{
     fmt,
@@ -12,19 +12,19 @@ use crate::{
     wire::{SCTP, TCP, UDP},
 };
 
-/// What happens.
+/// One event in a scenario.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// These are the services from now on.
-    Services(Vec<Service>),
-    /// The drain window of all changes passes: slots forget their previous backends, services
-    /// their former tables, and new backends' replies are restored without records.
-    Window,
-    /// A scan of the flow table settles the slots that are looked up.
-    Scan,
-    /// The VIPs that another node had before come here from it.
-    TakeOver,
-    /// A frame meets the program of a hook at an interface.
+    /// Replaces the whole set of services.
+    SetServices(Vec<Service>),
+    /// Ends the drain window of all changes. Slots forget their previous backends, services drop
+    /// their previous tables, and new backends switch to stateless reverse NAT.
+    EndDrainWindow,
+    /// Simulates a flow table scan, which clears the stale-entries flag of every slot.
+    ScanFlowTable,
+    /// Takes over every VIP that has a previous owner.
+    TakeOverVips,
+    /// Runs the program of `hook` on a frame at the interface `device`.
     Packet {
         hook: Hook,
         device: &'static str,
@@ -32,61 +32,63 @@ pub(crate) enum Step {
     },
 }
 
-/// A service as the cases write it: `round-robin tcp 192.168.56.11:80 192.168.56.12:80 >
-/// 10.244.1.2:3000 10.244.1.3:3000=2 10.7.0.9:80=drain` (or `=failed`),
-/// with `sticky=600` and `from=10.0.0.0/8` among the frontends for session affinity in
-/// seconds and for the networks that may use it, and `dsr` where packets are handed over.
+/// A service in a scenario. Its text form is `round-robin tcp 192.168.56.11:80 192.168.56.12:80 >
+/// 10.244.1.2:3000 10.244.1.3:3000=2
+/// 10.7.0.9:80=drain`. A backend's suffix is a weight, `=drain` or `=failed`.
+///
+/// Options may appear among the frontends: `sticky=600` sets session affinity in seconds,
+/// `from=10.0.0.0/8` adds an allowed source range, and `dsr` selects direct server return.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Service {
     pub(crate) algorithm: Algorithm,
     pub(crate) protocol: u8,
     pub(crate) frontends: Vec<SocketAddr>,
-    /// For how many seconds a client comes back to its backend.
-    pub(crate) sticky: Option<u64>,
-    /// Whether its backends elsewhere are on peers.
-    pub(crate) dsr: bool,
-    /// The networks that may use it; empty: all.
-    pub(crate) sources: Vec<(IpAddr, u8)>,
+    /// The session affinity timeout in seconds, or `None` without affinity.
+    pub(crate) affinity_seconds: Option<u64>,
+    /// Whether remote backends are reached by DSR instead of NAT.
+    pub(crate) uses_dsr: bool,
+    /// The allowed client networks, as address and prefix length. An empty list allows all clients.
+    pub(crate) source_ranges: Vec<(IpAddr, u8)>,
     pub(crate) backends: Vec<Backend>,
 }
 
-/// One of its backends.
+/// A backend of a scenario's service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Backend {
     pub(crate) addr: SocketAddr,
-    pub(crate) share: Share,
+    pub(crate) state: BackendState,
 }
 
-/// What a backend takes of new flows.
+/// The weight or condition of a backend, which determines its share of new flows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Share {
+pub(crate) enum BackendState {
     Weight(u32),
-    /// None where others are: it is draining.
-    Drain,
-    /// None: it does not answer.
-    Failed,
+    /// The backend is draining: it gets no new flows while other backends are available.
+    Draining,
+    /// The backend is unhealthy and gets no new flows.
+    Unhealthy,
 }
 
 impl Service {
-    /// Reads a service off its line.
+    /// Parses a service from one line of a scenario.
     pub(crate) fn parse(line: &str) -> Self {
-        let (front, back) = line.split_once('>').expect("frontends > backends");
-        let mut words = front.split_whitespace();
-        let algorithm = words.next().and_then(Algorithm::named);
+        let (frontend_text, backend_text) = line.split_once('>').expect("frontends > backends");
+        let mut words = frontend_text.split_whitespace();
+        let algorithm = words.next().and_then(Algorithm::from_name);
         let algorithm = algorithm.expect("an algorithm");
         let protocol = match words.next() {
             Some("udp") => UDP,
             Some("sctp") => SCTP,
             _ => TCP,
         };
-        let backend = |word: &str| {
-            let (addr, share) = word.split_once('=').unwrap_or((word, "1"));
+        let parse_backend = |word: &str| {
+            let (addr, state) = word.split_once('=').unwrap_or((word, "1"));
             Backend {
                 addr: addr.parse().expect("address:port"),
-                share: match share {
-                    "drain" => Share::Drain,
-                    "failed" => Share::Failed,
-                    weight => Share::Weight(weight.parse().expect("a weight")),
+                state: match state {
+                    "drain" => BackendState::Draining,
+                    "failed" => BackendState::Unhealthy,
+                    weight => BackendState::Weight(weight.parse().expect("a weight")),
                 },
             }
         };
@@ -94,20 +96,20 @@ impl Service {
             algorithm,
             protocol,
             frontends: Vec::new(),
-            sticky: None,
-            dsr: false,
-            sources: Vec::new(),
-            backends: back.split_whitespace().map(backend).collect(),
+            affinity_seconds: None,
+            uses_dsr: false,
+            source_ranges: Vec::new(),
+            backends: backend_text.split_whitespace().map(parse_backend).collect(),
         };
         for word in words {
             match word.split_once('=') {
-                Some(("sticky", seconds)) => service.sticky = seconds.parse().ok(),
+                Some(("sticky", seconds)) => service.affinity_seconds = seconds.parse().ok(),
                 Some((_, network)) => {
                     let (ip, len) = network.split_once('/').expect("address/length");
                     let network = (ip.parse().expect("an address"), len.parse().expect("bits"));
-                    service.sources.push(network);
+                    service.source_ranges.push(network);
                 }
-                None if word == "dsr" => service.dsr = true,
+                None if word == "dsr" => service.uses_dsr = true,
                 None => service.frontends.push(word.parse().expect("address:port")),
             }
         }
@@ -126,38 +128,39 @@ impl fmt::Display for Service {
         for frontend in &self.frontends {
             write!(f, " {frontend}")?;
         }
-        if let Some(seconds) = self.sticky {
+        if let Some(seconds) = self.affinity_seconds {
             write!(f, " sticky={seconds}")?;
         }
-        if self.dsr {
+        if self.uses_dsr {
             f.write_str(" dsr")?;
         }
-        for (ip, len) in &self.sources {
+        for (ip, len) in &self.source_ranges {
             write!(f, " from={ip}/{len}")?;
         }
         f.write_str(" >")?;
         for backend in &self.backends {
             write!(f, " {}", backend.addr)?;
-            match backend.share {
-                Share::Drain => f.write_str("=drain")?,
-                Share::Failed => f.write_str("=failed")?,
-                Share::Weight(1) => {}
-                Share::Weight(weight) => write!(f, "={weight}")?,
+            match backend.state {
+                BackendState::Draining => f.write_str("=drain")?,
+                BackendState::Unhealthy => f.write_str("=failed")?,
+                BackendState::Weight(1) => {}
+                BackendState::Weight(weight) => write!(f, "={weight}")?,
             }
         }
         Ok(())
     }
 }
 
-/// A scene as it is kept and printed: `services` with a line for each, `window`, `scan` and
-/// `take-over` alone, and packets by hook and interface, with their bytes in hexadecimal.
-pub(crate) fn parse(text: &str) -> Vec<Step> {
+/// Parses the text form of a scenario. `services` is followed by one line per service. `window`,
+/// `scan` and `take-over` are steps without arguments. A packet is a line with the hook and
+/// interface, followed by the frame in hexadecimal.
+pub(crate) fn parse_scenario(text: &str) -> Vec<Step> {
     let mut steps = Vec::new();
     for line in text.lines().map(str::trim) {
         let mut hooks = [Hook::Xdp, Hook::TcIngress, Hook::TcEgress].into_iter();
         let packet = line.split_once(' ').and_then(|(word, device)| {
             let hook = hooks.find(|hook| hook.name() == word)?;
-            let (device, frame) = (node::find(device).name, Vec::new());
+            let (device, frame) = (node::find_device(device).name, Vec::new());
             Some(Step::Packet {
                 hook,
                 device,
@@ -165,14 +168,14 @@ pub(crate) fn parse(text: &str) -> Vec<Step> {
             })
         });
         match (line, steps.last_mut()) {
-            ("services", _) => steps.push(Step::Services(Vec::new())),
-            ("window", _) => steps.push(Step::Window),
-            ("scan", _) => steps.push(Step::Scan),
-            ("take-over", _) => steps.push(Step::TakeOver),
+            ("services", _) => steps.push(Step::SetServices(Vec::new())),
+            ("window", _) => steps.push(Step::EndDrainWindow),
+            ("scan", _) => steps.push(Step::ScanFlowTable),
+            ("take-over", _) => steps.push(Step::TakeOverVips),
             _ if packet.is_some() => steps.extend(packet),
-            (_, Some(Step::Services(services))) => services.push(Service::parse(line)),
+            (_, Some(Step::SetServices(services))) => services.push(Service::parse(line)),
             (_, Some(Step::Packet { frame, .. })) => frame.extend(from_hex(line)),
-            _ => panic!("a line of no step: {line}"),
+            _ => panic!("line does not belong to any step: {line}"),
         }
     }
     steps
@@ -181,20 +184,22 @@ pub(crate) fn parse(text: &str) -> Vec<Step> {
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Services(services) => {
+            Self::SetServices(services) => {
                 f.write_str("services")?;
-                services.iter().try_for_each(|it| write!(f, "\n  {it}"))
+                services
+                    .iter()
+                    .try_for_each(|service| write!(f, "\n  {service}"))
             }
-            Self::Window => f.write_str("window"),
-            Self::Scan => f.write_str("scan"),
-            Self::TakeOver => f.write_str("take-over"),
+            Self::EndDrainWindow => f.write_str("window"),
+            Self::ScanFlowTable => f.write_str("scan"),
+            Self::TakeOverVips => f.write_str("take-over"),
             Self::Packet {
                 hook,
                 device,
                 frame,
             } => {
                 write!(f, "{} {device}", hook.name())?;
-                // Lines of bearable length.
+                // Split the hex dump into lines of readable length.
                 let words = to_hex(frame);
                 words
                     .iter()
@@ -204,7 +209,8 @@ impl fmt::Display for Step {
     }
 }
 
-/// Bytes in hexadecimal, in lines; a long run of one byte as `00*1200`.
+/// Formats bytes as lines of hexadecimal. A long run of the same byte is abbreviated, as in
+/// `00*1200`.
 fn to_hex(bytes: &[u8]) -> Vec<String> {
     let mut lines = vec![String::new()];
     for run in bytes.chunk_by(|a, b| a == b) {
@@ -216,7 +222,10 @@ fn to_hex(bytes: &[u8]) -> Vec<String> {
             if lines.last().is_some_and(|line| line.len() > 72) {
                 lines.push(String::new());
             }
-            lines.last_mut().expect("the first").push_str(&word);
+            lines
+                .last_mut()
+                .expect("there is always at least one line")
+                .push_str(&word);
         }
     }
     lines
@@ -224,12 +233,12 @@ fn to_hex(bytes: &[u8]) -> Vec<String> {
 
 fn from_hex(text: &str) -> Vec<u8> {
     let words = text.split_whitespace().flat_map(|word| {
-        let (digits, times) = word.split_once('*').unwrap_or((word, "1"));
-        let bytes = (0..digits.len())
-            .step_by(2)
-            .map(|at| u8::from_str_radix(&digits[at..at + 2], 16).expect("hexadecimal"));
+        let (digits, repeat_count) = word.split_once('*').unwrap_or((word, "1"));
+        let bytes = (0..digits.len()).step_by(2).map(|offset| {
+            u8::from_str_radix(&digits[offset..offset + 2], 16).expect("hexadecimal")
+        });
         let bytes: Vec<u8> = bytes.collect();
-        bytes.repeat(times.parse().expect("a number"))
+        bytes.repeat(repeat_count.parse().expect("a number"))
     });
     words.collect()
 }

@@ -1,4 +1,4 @@
-//! What the compiler is told of services.
+//! Converts a scenario's services into the input of the map compiler.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -6,32 +6,33 @@ use std::{
 };
 
 use lb_common::{Mode, Protocol, maglev};
-use lb_model::{Condition, Endpoint, Frontend};
+use lb_model::{Endpoint, EndpointCondition, Frontend};
 
 use crate::{
     node,
-    scenario::{Backend, Service, Share},
+    scenario::{Backend, BackendState, Service},
 };
 
-/// A service as the compiler takes it.
-pub(crate) fn desired(service: &Service) -> lb_model::Service {
-    let protocol = Protocol::from_number(service.protocol).expect("a balanced protocol");
+/// Converts a scenario's service into the desired state that the map compiler takes.
+pub(crate) fn to_desired_service(service: &Service) -> lb_model::Service {
+    let protocol =
+        Protocol::from_number(service.protocol).expect("the protocol is not TCP, UDP or SCTP");
     let frontends = service
         .frontends
         .iter()
         .map(|&addr| Frontend { addr, protocol });
     let endpoint = |backend: &Backend| -> (SocketAddr, Endpoint) {
         let endpoint = Endpoint {
-            weight: match backend.share {
-                Share::Weight(weight) => weight,
-                Share::Drain | Share::Failed => 1,
+            weight: match backend.state {
+                BackendState::Weight(weight) => weight,
+                BackendState::Draining | BackendState::Unhealthy => 1,
             },
-            condition: match backend.share {
-                Share::Weight(_) => Condition::Ready,
-                Share::Drain => Condition::Draining,
-                Share::Failed => Condition::Unhealthy,
+            condition: match backend.state {
+                BackendState::Weight(_) => EndpointCondition::Ready,
+                BackendState::Draining => EndpointCondition::Draining,
+                BackendState::Unhealthy => EndpointCondition::Unhealthy,
             },
-            node: node_of(backend.addr.ip()).map(str::to_owned),
+            node: endpoint_node_name(backend.addr.ip()).map(str::to_owned),
             name: None,
             hints: None,
         };
@@ -41,12 +42,17 @@ pub(crate) fn desired(service: &Service) -> lb_model::Service {
     lb_model::Service {
         frontends: frontends.collect(),
         algorithm: service.algorithm,
-        // The smallest: what stands in the table is not the program's doing.
-        maglev_slots: maglev::LADDER[0],
-        elsewhere: if service.dsr { Mode::Dsr } else { Mode::Nat },
-        affinity: service.sticky.map(Duration::from_secs),
+        // Use the smallest table size. The table's contents come from the agent and are not under
+        // test.
+        maglev_slots: maglev::TABLE_SIZES[0],
+        remote_mode: if service.uses_dsr {
+            Mode::Dsr
+        } else {
+            Mode::Nat
+        },
+        affinity_timeout: service.affinity_seconds.map(Duration::from_secs),
         source_ranges: service
-            .sources
+            .source_ranges
             .iter()
             .map(|(ip, len)| format!("{ip}/{len}").parse().expect("a network"))
             .collect(),
@@ -55,10 +61,11 @@ pub(crate) fn desired(service: &Service) -> lb_model::Service {
     }
 }
 
-/// The node that an endpoint is on; None where nobody says so.
-fn node_of(ip: IpAddr) -> Option<&'static str> {
-    if node::is_host(ip) || node::is_pod(ip) {
+/// Returns the node name of a remote endpoint. Returns `None` for local endpoints and for addresses
+/// that belong to no known node.
+fn endpoint_node_name(ip: IpAddr) -> Option<&'static str> {
+    if node::is_host_address(ip) || node::is_local_pod(ip) {
         return None;
     }
-    node::peer_of(ip).map(|(name, _)| name)
+    node::peer_hosting(ip).map(|(name, _)| name)
 }

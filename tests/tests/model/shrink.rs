@@ -1,41 +1,42 @@
-//! From a scene that fails to a small one that still does.
+//! Minimises a failing scenario to a small one that still fails.
 
 use std::time::{Duration, Instant};
 
 use crate::{
-    loaded_program::{Subject, takes},
-    run::{self, Difference, Refused},
+    loaded_program::{LoadedProgram, test_run_accepts},
+    run::{self, Difference, RefusalThrottle},
     scenario::{Service, Step},
 };
 
-/// No longer than this; what is found by then is small enough.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// The time limit for minimising a scenario. The smallest failing scenario found by then is
+/// reported.
+const SHRINK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A failing scene that is being made smaller.
+/// The state of a minimisation: the smallest failing scenario so far and its mismatch.
 pub(crate) struct Shrinker<'a> {
-    subject: &'a mut Subject,
-    refused: &'a mut Refused,
+    program: &'a mut LoadedProgram,
+    refusals: &'a mut RefusalThrottle,
     steps: Vec<Step>,
     difference: Difference,
     deadline: Instant,
 }
 
-/// The smallest scene found that still fails, and how. None where it does not fail
-/// again: then it depended on the clock.
-pub(crate) fn shrink(
-    subject: &mut Subject,
-    refused: &mut Refused,
+/// Minimises a failing scenario and returns it with its mismatch. Returns `None` if the scenario
+/// does not fail again, which means that the failure depended on timing.
+pub(crate) fn shrink_scenario(
+    program: &mut LoadedProgram,
+    refusals: &mut RefusalThrottle,
     steps: Vec<Step>,
 ) -> Option<(Vec<Step>, Difference)> {
-    let difference = run::scene(subject, refused, &steps).err()?;
+    let difference = run::run_scenario(program, refusals, &steps).err()?;
     let mut shrinker = Shrinker {
-        subject,
-        refused,
+        program,
+        refusals,
         steps,
         difference,
-        deadline: Instant::now() + PATIENCE,
+        deadline: Instant::now() + SHRINK_TIMEOUT,
     };
-    shrinker.cut();
+    shrinker.truncate_after_mismatch();
     shrinker.remove_steps();
     shrinker.simplify_services();
     shrinker.simplify_packets();
@@ -44,37 +45,38 @@ pub(crate) fn shrink(
 }
 
 impl Shrinker<'_> {
-    /// Takes these steps where they fail too.
-    fn try_steps(&mut self, steps: Vec<Step>) -> bool {
+    /// Runs `steps` and adopts them as the current scenario if they also fail. Returns whether they
+    /// were adopted.
+    fn adopt_if_failing(&mut self, steps: Vec<Step>) -> bool {
         if steps == self.steps || Instant::now() > self.deadline {
             return false;
         }
-        match run::scene(self.subject, self.refused, &steps) {
+        match run::run_scenario(self.program, self.refusals, &steps) {
             Ok(()) => false,
             Err(difference) => {
                 self.steps = steps;
                 self.difference = difference;
-                self.cut();
+                self.truncate_after_mismatch();
                 true
             }
         }
     }
 
-    /// Leaves out what comes after the difference.
-    fn cut(&mut self) {
-        self.steps.truncate(self.difference.step + 1);
+    /// Removes the steps that follow the mismatch.
+    fn truncate_after_mismatch(&mut self) {
+        self.steps.truncate(self.difference.step_index + 1);
     }
 
-    /// Leaves out ever smaller runs of steps (delta debugging).
+    /// Tries removing consecutive steps, in chunks of decreasing size (delta debugging).
     fn remove_steps(&mut self) {
         let mut size = self.steps.len().div_ceil(2);
         loop {
-            let mut at = 0;
-            while at < self.steps.len() {
-                let mut fewer = self.steps.clone();
-                fewer.drain(at..(at + size).min(self.steps.len()));
-                if !self.try_steps(fewer) {
-                    at += size;
+            let mut index = 0;
+            while index < self.steps.len() {
+                let mut candidate = self.steps.clone();
+                candidate.drain(index..(index + size).min(self.steps.len()));
+                if !self.adopt_if_failing(candidate) {
+                    index += size;
                 }
             }
             if size == 1 {
@@ -84,15 +86,15 @@ impl Shrinker<'_> {
         }
     }
 
-    /// Leaves out services, frontends and backends.
+    /// Removes the services, frontends and backends that the failure does not need.
     fn simplify_services(&mut self) {
-        for at in 0..self.steps.len() {
-            while let Some(Step::Services(services)) = self.steps.get(at) {
-                let mut fewer = smaller(services).into_iter();
-                let fails = fewer.any(|services| {
+        for index in 0..self.steps.len() {
+            while let Some(Step::SetServices(services)) = self.steps.get(index) {
+                let mut candidates = smaller_variants(services).into_iter();
+                let fails = candidates.any(|services| {
                     let mut steps = self.steps.clone();
-                    steps[at] = Step::Services(services);
-                    self.try_steps(steps)
+                    steps[index] = Step::SetServices(services);
+                    self.adopt_if_failing(steps)
                 });
                 if !fails {
                     break;
@@ -101,28 +103,28 @@ impl Shrinker<'_> {
         }
     }
 
-    /// Takes tags off, cuts ends, and writes zeros where that changes nothing.
+    /// Strips VLAN tags, truncates frames and zeroes bytes, as long as the scenario still fails.
     fn simplify_packets(&mut self) {
-        for at in (0..self.steps.len()).rev() {
-            while self.change(at, |frame| {
+        for index in (0..self.steps.len()).rev() {
+            while self.try_edit_frame(index, |frame| {
                 if matches!(frame[12..14], [0x81, 0] | [0x88, 0xa8]) && frame.len() > 18 {
                     frame.drain(12..16);
                 }
             }) {}
-            for cut in [512, 256, 128, 64, 32, 16, 8, 4, 2, 1] {
-                while self.change(at, |frame| {
-                    if frame.len() > 14 + cut {
-                        frame.truncate(frame.len() - cut);
+            for cut_len in [512, 256, 128, 64, 32, 16, 8, 4, 2, 1] {
+                while self.try_edit_frame(index, |frame| {
+                    if frame.len() > 14 + cut_len {
+                        frame.truncate(frame.len() - cut_len);
                     }
                 }) {}
             }
-            let Some(Step::Packet { frame, .. }) = self.steps.get(at) else {
+            let Some(Step::Packet { frame, .. }) = self.steps.get(index) else {
                 continue;
             };
             let len = frame.len();
             for block in [64, 16, 4] {
                 for start in (34..len).step_by(block) {
-                    self.change(at, |frame| {
+                    self.try_edit_frame(index, |frame| {
                         let end = (start + block).min(frame.len());
                         if let Some(bytes) = frame.get_mut(start..end) {
                             bytes.fill(0);
@@ -133,40 +135,40 @@ impl Shrinker<'_> {
         }
     }
 
-    fn change(&mut self, at: usize, change: impl Fn(&mut Vec<u8>)) -> bool {
+    fn try_edit_frame(&mut self, index: usize, edit: impl Fn(&mut Vec<u8>)) -> bool {
         let mut steps = self.steps.clone();
-        match steps.get_mut(at) {
+        match steps.get_mut(index) {
             Some(Step::Packet { hook, frame, .. }) => {
-                change(frame);
-                takes(*hook, frame) && self.try_steps(steps)
+                edit(frame);
+                test_run_accepts(*hook, frame) && self.adopt_if_failing(steps)
             }
             _ => false,
         }
     }
 }
 
-/// These services without one of them, of their frontends or of their backends.
-fn smaller(services: &[Service]) -> Vec<Vec<Service>> {
-    let mut all = Vec::new();
-    let mut without = |remove: &dyn Fn(&mut Vec<Service>)| {
+/// Returns every variant of `services` that omits exactly one service, frontend or backend.
+fn smaller_variants(services: &[Service]) -> Vec<Vec<Service>> {
+    let mut variants = Vec::new();
+    let mut add_variant = |remove: &dyn Fn(&mut Vec<Service>)| {
         let mut services = services.to_vec();
         remove(&mut services);
-        all.push(services);
+        variants.push(services);
     };
     for (n, service) in services.iter().enumerate() {
-        without(&|all| drop(all.remove(n)));
-        // Without any it is no service.
+        add_variant(&|variant| drop(variant.remove(n)));
+        // A service needs at least one frontend.
         let frontends = service.frontends.len();
-        for at in (0..frontends).filter(|_| frontends > 1) {
-            without(&|all| {
-                all[n].frontends.remove(at);
+        for index in (0..frontends).filter(|_| frontends > 1) {
+            add_variant(&|variant| {
+                variant[n].frontends.remove(index);
             });
         }
-        for at in 0..service.backends.len() {
-            without(&|all| {
-                all[n].backends.remove(at);
+        for index in 0..service.backends.len() {
+            add_variant(&|variant| {
+                variant[n].backends.remove(index);
             });
         }
     }
-    all
+    variants
 }

@@ -1,4 +1,4 @@
-//! The program's tables as the reference has them.
+//! Reads the program's maps and converts their keys and values into the reference model's types.
 
 use std::{
     cell::RefCell,
@@ -9,75 +9,83 @@ use std::{
 
 use aya::maps::{HashMap, MapData};
 use lb_common::{FlowState, Port, Tuple as Key};
-use lb_node::datapath::Record;
+use lb_node::datapath::StoredFlow;
 use memmap2::{MmapOptions, MmapRaw};
 
 use crate::{
-    common::program::Pins,
-    reference::entries::{Flow, Seen},
+    common::program::PinDir,
+    reference::entries::{ConnectionState, Flow},
     wire::Tuple,
 };
 
-/// A pinned map.
-pub(crate) type Table<K, V> = RefCell<HashMap<MapData, K, V>>;
+/// A handle to a pinned BPF hash map.
+pub(crate) type PinnedHashMap<K, V> = RefCell<HashMap<MapData, K, V>>;
 
-pub(crate) fn table<K: aya::Pod, V: aya::Pod>(pins: &Pins, name: &str) -> Table<K, V> {
-    RefCell::new(pins.map(name))
+pub(crate) fn open_hash_map<K: aya::Pod, V: aya::Pod>(
+    pin_dir: &PinDir,
+    name: &str,
+) -> PinnedHashMap<K, V> {
+    RefCell::new(pin_dir.open_map(name))
 }
 
-/// An array of words, in memory that is shared with the program: there are too many to ask the
-/// kernel for each.
-pub(crate) struct Words {
-    map: MmapRaw,
+/// A memory-mapped BPF array of 64-bit words. The arrays are too large to read with one system call
+/// per element.
+pub(crate) struct MmapArray {
+    mapping: MmapRaw,
     len: usize,
 }
 
-impl Words {
-    pub(crate) fn open(pins: &Pins, name: &str, len: usize) -> Self {
-        let data = pins.data(name);
+impl MmapArray {
+    pub(crate) fn open(pin_dir: &PinDir, name: &str, len: usize) -> Self {
+        let data = pin_dir.open_map_data(name);
         let bytes = (len * size_of::<u64>()).next_multiple_of(4_096);
         let map = MmapOptions::new().len(bytes).map_raw(&data.fd().as_fd());
-        let map = map.expect("a map that can be mapped");
-        Self { map, len }
+        let map = map.expect("cannot mmap the map");
+        Self { mapping: map, len }
     }
 
-    fn word(&self, index: u32) -> &AtomicU64 {
-        assert!((index as usize) < self.len, "an index of the map");
-        let word = self.map.as_mut_ptr().cast::<u64>();
-        // SAFETY: within the mapping, which is aligned to pages and lives as long as `self`; the
-        // agent and the program use it by whole words, too.
+    fn atomic_word(&self, index: u32) -> &AtomicU64 {
+        assert!((index as usize) < self.len, "index out of range");
+        let word = self.mapping.as_mut_ptr().cast::<u64>();
+        // SAFETY: the index is within the mapping, which is page-aligned and lives as long as
+        // `self`. The agent and the program also access the array only in whole words.
         unsafe { AtomicU64::from_ptr(word.add(index as usize)) }
     }
 
     pub(crate) fn get(&self, index: u32) -> u64 {
-        self.word(index).load(Ordering::Acquire)
+        self.atomic_word(index).load(Ordering::Acquire)
     }
 
     pub(crate) fn set(&self, index: u32, value: u64) {
-        self.word(index).store(value, Ordering::Release);
+        self.atomic_word(index).store(value, Ordering::Release);
     }
 }
 
-pub(crate) fn clear<K: aya::Pod, V: aya::Pod>(table: &Table<K, V>) {
+pub(crate) fn clear_map<K: aya::Pod, V: aya::Pod>(table: &PinnedHashMap<K, V>) {
     let mut table = table.borrow_mut();
-    let keys: Vec<K> = table.keys().map(|key| key.expect("a key")).collect();
+    let keys: Vec<K> = table
+        .keys()
+        .map(|key| key.expect("cannot read a key"))
+        .collect();
     for key in keys {
-        table.remove(&key).expect("an entry");
+        table.remove(&key).expect("cannot remove an entry");
     }
 }
 
-pub(crate) fn all<V: aya::Pod, T>(
-    table: &Table<Key, V>,
-    read: impl Fn(V) -> T,
+pub(crate) fn read_all_entries<V: aya::Pod, T>(
+    table: &PinnedHashMap<Key, V>,
+    convert: impl Fn(V) -> T,
 ) -> BTreeMap<Tuple, T> {
     let table = table.borrow();
-    let entries = table.iter().map(|entry| entry.expect("an entry"));
+    let entries = table
+        .iter()
+        .map(|entry| entry.expect("cannot read an entry"));
     entries
-        .map(|(key, value)| (tuple(&key), read(value)))
+        .map(|(key, value)| (to_model_tuple(&key), convert(value)))
         .collect()
 }
 
-pub(crate) fn key(tuple: &Tuple) -> Key {
+pub(crate) fn to_map_key(tuple: &Tuple) -> Key {
     let port = Port::new;
     Key::new(
         tuple.src.into(),
@@ -88,7 +96,7 @@ pub(crate) fn key(tuple: &Tuple) -> Key {
     )
 }
 
-pub(crate) fn tuple(key: &Key) -> Tuple {
+pub(crate) fn to_model_tuple(key: &Key) -> Tuple {
     Tuple {
         src: key.src.to_ip(),
         sport: key.src_port.get(),
@@ -98,24 +106,24 @@ pub(crate) fn tuple(key: &Key) -> Tuple {
     }
 }
 
-pub(crate) fn flow(record: &Record) -> Flow {
-    let snat = record.snat();
+pub(crate) fn to_model_flow(entry: &StoredFlow) -> Flow {
+    let snat = entry.snat_endpoint();
     Flow {
-        backend: record.flow.backend.0,
+        backend_id: entry.flow.backend.0,
         snat: snat.map(|(addr, port)| (addr.to_ip(), port.get())),
-        seen: seen(record.flow.state),
-        expires: record.flow.expires,
+        state: to_model_state(entry.flow.state),
+        expiry_tick: entry.flow.expires,
     }
 }
 
-pub(crate) fn seen(state: FlowState) -> Seen {
-    let bit = |bit: FlowState| state.0 & bit.0 != 0;
-    Seen {
-        replied: bit(FlowState::REPLIED),
-        confirmed: bit(FlowState::CONFIRMED),
-        client_fin: bit(FlowState::CLIENT_FIN),
-        backend_fin: bit(FlowState::BACKEND_FIN),
-        client_rst: bit(FlowState::CLIENT_RST),
-        backend_rst: bit(FlowState::BACKEND_RST),
+pub(crate) fn to_model_state(state: FlowState) -> ConnectionState {
+    let has_flag = |flag: FlowState| state.0 & flag.0 != 0;
+    ConnectionState {
+        replied: has_flag(FlowState::REPLIED),
+        client_confirmed: has_flag(FlowState::CONFIRMED),
+        client_fin: has_flag(FlowState::CLIENT_FIN),
+        backend_fin: has_flag(FlowState::BACKEND_FIN),
+        client_rst: has_flag(FlowState::CLIENT_RST),
+        backend_rst: has_flag(FlowState::BACKEND_RST),
     }
 }

@@ -1,4 +1,5 @@
-//! Bytes of packets: fields, addresses, checksums. Plain, slow, and the tests' own.
+//! Header field accessors and Internet checksum arithmetic for tests. The code is deliberately
+//! simple and independent of the product.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -14,7 +15,7 @@ pub(crate) const RST: u8 = 0x04;
 pub(crate) const PSH: u8 = 0x08;
 pub(crate) const ACK: u8 = 0x10;
 
-/// Who sends a packet to whom, by which protocol. Without ports where those are 0.
+/// The 5-tuple of a packet. Both ports are 0 if the protocol has no ports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Tuple {
     pub(crate) src: IpAddr,
@@ -25,7 +26,7 @@ pub(crate) struct Tuple {
 }
 
 impl Tuple {
-    /// The packet in the other direction.
+    /// Returns the tuple of the opposite direction, with source and destination swapped.
     pub(crate) fn reversed(self) -> Self {
         Self {
             src: self.dst,
@@ -37,94 +38,107 @@ impl Tuple {
     }
 }
 
-/// The big-endian number at `at`; the frame is long enough.
-pub(crate) fn get16(bytes: &[u8], at: usize) -> u16 {
-    u16::from_be_bytes([bytes[at], bytes[at + 1]])
+/// Reads a big-endian `u16` at `offset`. Panics if `bytes` is too short.
+pub(crate) fn read_be16(bytes: &[u8], offset: usize) -> u16 {
+    u16::from_be_bytes([bytes[offset], bytes[offset + 1]])
 }
 
-pub(crate) fn get32(bytes: &[u8], at: usize) -> u32 {
-    u32::from(get16(bytes, at)) << 16 | u32::from(get16(bytes, at + 2))
+pub(crate) fn read_be32(bytes: &[u8], offset: usize) -> u32 {
+    u32::from(read_be16(bytes, offset)) << 16 | u32::from(read_be16(bytes, offset + 2))
 }
 
-pub(crate) fn put16(bytes: &mut [u8], at: usize, value: u16) {
-    bytes[at..at + 2].copy_from_slice(&value.to_be_bytes());
+pub(crate) fn write_be16(bytes: &mut [u8], offset: usize, value: u16) {
+    bytes[offset..offset + 2].copy_from_slice(&value.to_be_bytes());
 }
 
-pub(crate) fn put32(bytes: &mut [u8], at: usize, value: u32) {
-    bytes[at..at + 4].copy_from_slice(&value.to_be_bytes());
+pub(crate) fn write_be32(bytes: &mut [u8], offset: usize, value: u32) {
+    bytes[offset..offset + 4].copy_from_slice(&value.to_be_bytes());
 }
 
-/// The IPv4 or IPv6 address at `at`.
-pub(crate) fn get_ip(bytes: &[u8], at: usize, v6: bool) -> IpAddr {
+/// Reads an IPv4 or IPv6 address at `offset`.
+pub(crate) fn read_ip(bytes: &[u8], offset: usize, v6: bool) -> IpAddr {
     if v6 {
-        let octets: [u8; 16] = bytes[at..at + 16].try_into().expect("sixteen bytes");
+        let octets: [u8; 16] = bytes[offset..offset + 16]
+            .try_into()
+            .expect("sixteen bytes");
         Ipv6Addr::from(octets).into()
     } else {
-        Ipv4Addr::new(bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]).into()
+        Ipv4Addr::new(
+            bytes[offset],
+            bytes[offset + 1],
+            bytes[offset + 2],
+            bytes[offset + 3],
+        )
+        .into()
     }
 }
 
-pub(crate) fn octets(ip: IpAddr) -> Vec<u8> {
+pub(crate) fn ip_octets(ip: IpAddr) -> Vec<u8> {
     match ip {
         IpAddr::V4(ip) => ip.octets().to_vec(),
         IpAddr::V6(ip) => ip.octets().to_vec(),
     }
 }
 
-pub(crate) fn put_ip(bytes: &mut [u8], at: usize, ip: IpAddr) {
-    let octets = octets(ip);
-    bytes[at..at + octets.len()].copy_from_slice(&octets);
+pub(crate) fn put_ip(bytes: &mut [u8], offset: usize, ip: IpAddr) {
+    let octets = ip_octets(ip);
+    bytes[offset..offset + octets.len()].copy_from_slice(&octets);
 }
 
-/// Where source and destination stand in a network header.
+/// Returns the offsets of the source and destination addresses within an IP header.
 pub(crate) fn address_offsets(v6: bool) -> (usize, usize) {
     if v6 { (8, 24) } else { (12, 16) }
 }
 
-// Sums are numbers modulo 65,535, which is what one's complement addition with
-// end-around carry computes (RFC 1071); 0 stands for both zeros of that arithmetic.
+// Sums are computed modulo 65,535, which is equivalent to one's complement addition with end-around
+// carry (RFC 1071). The value 0 represents both +0 and -0.
 
-const MODULUS: u32 = 0xffff;
+const CHECKSUM_MODULUS: u32 = 0xffff;
 
-/// The sum of 16-bit words; an odd byte at the end counts as if a 0 followed.
+/// Returns the one's complement sum of the 16-bit words in `bytes`. An odd final byte is padded
+/// with zero.
 pub(crate) fn sum(bytes: &[u8]) -> u32 {
     let mut total = 0;
     for pair in bytes.chunks(2) {
         let low = pair.get(1).copied().unwrap_or(0);
-        total = (total + u32::from(pair[0]) * 256 + u32::from(low)) % MODULUS;
+        total = (total + u32::from(pair[0]) * 256 + u32::from(low)) % CHECKSUM_MODULUS;
     }
     total
 }
 
-/// The sum of the pseudo-header (RFC 9293 section 3.1, RFC 8200 section 8.1).
-pub(crate) fn pseudo(src: IpAddr, dst: IpAddr, protocol: u8, len: usize) -> u32 {
-    let addresses = sum(&octets(src)) + sum(&octets(dst));
-    (addresses + u32::from(protocol) + len as u32) % MODULUS
+/// Returns the one's complement sum of the pseudo-header (RFC 9293 section 3.1, RFC 8200 section
+/// 8.1).
+pub(crate) fn pseudo_header_sum(src: IpAddr, dst: IpAddr, protocol: u8, len: usize) -> u32 {
+    let addresses = sum(&ip_octets(src)) + sum(&ip_octets(dst));
+    (addresses + u32::from(protocol) + len as u32) % CHECKSUM_MODULUS
 }
 
-/// The checksum field of data that add up to `total` without it.
+/// Returns the checksum field for data whose one's complement sum, excluding that field, is
+/// `total`.
 pub(crate) fn checksum(total: u32) -> u16 {
-    // Data are never all zeros, so the true sum is not +0 and its complement not -0.
-    ((MODULUS - total % MODULUS) % MODULUS) as u16
+    // The data is never all zeros, so the true sum is never +0 and its complement is never -0.
+    ((CHECKSUM_MODULUS - total % CHECKSUM_MODULUS) % CHECKSUM_MODULUS) as u16
 }
 
-/// The field after data that added up to `before` add up to `after`.
+/// Returns the new checksum field after the sum of the covered data changes from `old_sum` to
+/// `new_sum`.
 ///
-/// A right one is computed from scratch. A wrong one stays wrong by as much: whoever
-/// rewrites a packet must not make a broken one look whole.
-pub(crate) fn renewed(field: u16, before: u32, after: u32) -> u16 {
-    if field == checksum(before) {
-        return checksum(after);
+/// A correct checksum is recomputed from scratch. An incorrect checksum stays wrong by the same
+/// amount, because a rewrite must not make a corrupted packet look valid.
+pub(crate) fn updated_checksum(field: u16, old_sum: u32, new_sum: u32) -> u16 {
+    if field == checksum(old_sum) {
+        return checksum(new_sum);
     }
-    ((u32::from(field) + before + MODULUS - after) % MODULUS) as u16
+    ((u32::from(field) + old_sum + CHECKSUM_MODULUS - new_sum) % CHECKSUM_MODULUS) as u16
 }
 
-/// The same for UDP, where 0 is no checksum and a sum of 0 is sent as all ones.
-pub(crate) fn renewed_udp(field: u16, before: u32, after: u32) -> u16 {
+/// Returns the new UDP checksum field after the covered data changes. A field of 0 means "no
+/// checksum" and stays 0. A computed checksum of 0 is sent as 0xffff.
+pub(crate) fn updated_udp_checksum(field: u16, old_sum: u32, new_sum: u32) -> u16 {
     if field == 0 {
         return 0;
     }
-    match renewed(field, before, after) {
+    match updated_checksum(field, old_sum, new_sum) {
         0 => 0xffff,
         sum => sum,
     }

@@ -1,332 +1,401 @@
-//! Claimed addresses: ARP (RFC 826) and neighbour discovery (RFC 4861).
+//! Tests the ARP (RFC 826) and neighbour discovery (RFC 4861) responder for claimed VIPs.
 
 use std::{collections::BTreeSet, net::IpAddr, thread::sleep, time::Duration};
 
-use lb_node::{announce::Claims, datapath::Lease};
+use lb_node::{announce::Claims, datapath::ArpDeadline};
 use naru_tests::wire::ArpFrame;
 
 use crate::{
-    common::{frame::Piece, node::find, wire::octets},
+    common::{frame::FragmentSpec, node::find_device, wire::ip_octets},
     prelude::*,
 };
 
 const VIP: [u8; 4] = [192, 168, 56, 11];
 const VIP6: &str = "fd00::11";
 const CLIENT6: &str = "fd00::1";
-const GROUP: &str = "ff02::1:ff00:11";
-const GROUP_MAC: [u8; 6] = [0x33, 0x33, 0xff, 0, 0, 0x11];
-const ALL: [u8; 6] = [0xff; 6];
+const SOLICITED_NODE_IP: &str = "ff02::1:ff00:11";
+const SOLICITED_NODE_MAC: [u8; 6] = [0x33, 0x33, 0xff, 0, 0, 0x11];
+const BROADCAST_MAC: [u8; 6] = [0xff; 6];
 const OTHER_MAC: [u8; 6] = [2, 0, 0, 0, 0, 0x99];
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// The client's question for the address, to all.
-fn question() -> ArpFrame {
+/// Returns the client's broadcast ARP request for the VIP.
+fn arp_request() -> ArpFrame {
     ArpFrame {
-        to: ALL,
-        from: CLIENT_MAC,
+        dst_mac: BROADCAST_MAC,
+        src_mac: CLIENT_MAC,
         operation: 1,
-        sender: CLIENT_MAC,
+        sender_mac: CLIENT_MAC,
         sender_ip: [192, 168, 56, 1],
-        target: [0; 6],
+        target_mac: [0; 6],
         target_ip: VIP,
     }
 }
 
-/// The answer to such a question of the node's interface with this address.
-fn answer(asked: &ArpFrame, mac: [u8; 6]) -> Vec<u8> {
-    let answer = ArpFrame {
-        to: CLIENT_MAC,
-        from: mac,
+/// Returns the expected ARP reply to `request` from the interface with the MAC address `mac`.
+fn arp_reply(request: &ArpFrame, mac: [u8; 6]) -> Vec<u8> {
+    let reply = ArpFrame {
+        dst_mac: CLIENT_MAC,
+        src_mac: mac,
         operation: 2,
-        sender: mac,
+        sender_mac: mac,
         sender_ip: VIP,
-        target: CLIENT_MAC,
-        target_ip: asked.sender_ip,
+        target_mac: CLIENT_MAC,
+        target_ip: request.sender_ip,
     };
-    answer.bytes()
+    reply.to_bytes()
 }
 
-/// A neighbour solicitation, by what may be wrong with it.
+/// The fields of a neighbour solicitation that tests modify to make it invalid.
 #[derive(Clone)]
-struct Solicitation {
-    to: [u8; 6],
+struct NeighbourSolicitation {
+    dst_mac: [u8; 6],
     src: &'static str,
     dst: &'static str,
-    hops: u8,
-    kind: u8,
+    hop_limit: u8,
+    icmp_type: u8,
     code: u8,
     target: &'static str,
     options: Vec<u8>,
 }
 
-/// The client's solicitation for the address, to its group.
-fn solicitation() -> Solicitation {
-    Solicitation {
-        to: GROUP_MAC,
+/// Returns the client's valid neighbour solicitation for the VIP, sent to the solicited-node
+/// multicast address.
+fn valid_solicitation() -> NeighbourSolicitation {
+    NeighbourSolicitation {
+        dst_mac: SOLICITED_NODE_MAC,
         src: CLIENT6,
-        dst: GROUP,
-        hops: 255,
-        kind: 135,
+        dst: SOLICITED_NODE_IP,
+        hop_limit: 255,
+        icmp_type: 135,
         code: 0,
         target: VIP6,
-        options: link(CLIENT_MAC),
+        options: source_mac_option(CLIENT_MAC),
     }
 }
 
-impl Solicitation {
-    fn packet(&self) -> Packet {
-        let body = [octets(addr(self.target).ip()), self.options.clone()].concat();
-        let message = icmp(self.src, self.dst, (self.kind, self.code, 0), &body);
-        message.ttl(self.hops).link(CLIENT_MAC, self.to)
+impl NeighbourSolicitation {
+    fn to_packet(&self) -> Packet {
+        let body = [
+            ip_octets(parse_addr(self.target).ip()),
+            self.options.clone(),
+        ]
+        .concat();
+        let message = icmp(self.src, self.dst, (self.icmp_type, self.code, 0), &body);
+        message
+            .with_ttl(self.hop_limit)
+            .with_macs(CLIENT_MAC, self.dst_mac)
     }
 }
 
-/// A source link-address option.
-fn link(mac: [u8; 6]) -> Vec<u8> {
+/// Encodes an NDP source link-layer address option.
+fn source_mac_option(mac: [u8; 6]) -> Vec<u8> {
     [&[1, 1], &mac[..]].concat()
 }
 
-/// The node's answer, with these flags.
-fn advertisement(to: [u8; 6], dst: &str, flags: u32) -> Packet {
-    let body = [&octets(addr(VIP6).ip())[..], &[2, 1], &NODE_MAC].concat();
+/// Returns the node's expected neighbour advertisement for the VIP, with the flag byte `flags`.
+fn neighbour_advertisement(dst_mac: [u8; 6], dst: &str, flags: u32) -> Packet {
+    let body = [&ip_octets(parse_addr(VIP6).ip())[..], &[2, 1], &NODE_MAC].concat();
     let message = icmp(VIP6, dst, (136, 0, flags << 24), &body);
-    message.ttl(255).link(NODE_MAC, to)
+    message.with_ttl(255).with_macs(NODE_MAC, dst_mac)
 }
 
-fn claims(names: &[&str]) -> Claims {
-    let on: BTreeSet<u32> = names.iter().map(|name| interface(name)).collect();
-    Claims::from([(VIP.into(), on.clone()), (addr(VIP6).ip(), on)])
+fn claims_on_interfaces(names: &[&str]) -> Claims {
+    let ifindexes: BTreeSet<u32> = names.iter().map(|name| ifindex_of(name)).collect();
+    Claims::from([
+        (VIP.into(), ifindexes.clone()),
+        (parse_addr(VIP6).ip(), ifindexes),
+    ])
 }
 
-/// A world that claims both addresses on the uplink, and the lease on that.
-fn claiming() -> (World, Lease) {
-    let mut world = World::new(&SIDES.map(|side| service(&[side.vip], &side.pods)));
-    world.datapath.set_claims(&claims(&["uplink"])).unwrap();
-    let lease = world.datapath.lease().unwrap();
+/// Returns a node that claims the IPv4 and the IPv6 VIP on the uplink, and the handle that renews
+/// its responder deadline.
+fn node_with_claimed_vips() -> (TestNode, ArpDeadline) {
+    let mut node =
+        TestNode::new(&FAMILIES.map(|family| rr_service(&[family.vip], &family.local_pods)));
+    node.datapath
+        .set_claims(&claims_on_interfaces(&["uplink"]))
+        .unwrap();
+    let lease = node.datapath.open_arp_deadline().unwrap();
     lease.renew(MINUTE).unwrap();
-    (world, lease)
+    (node, lease)
 }
 
-/// Questions and answers for an address on the uplink, of IPv4 and of IPv6.
-fn counts(world: &World) -> [(u64, u64); 2] {
-    let counts = world.datapath.claim_counts().unwrap();
-    [IpAddr::from(VIP), addr(VIP6).ip()].map(|vip| {
-        let count = counts[&(vip, interface("uplink"))];
+/// Returns the uplink's request and response counters for the IPv4 VIP and the IPv6 VIP.
+fn arp_ndp_counters(node: &TestNode) -> [(u64, u64); 2] {
+    let counts = node.datapath.claim_counts().unwrap();
+    [IpAddr::from(VIP), parse_addr(VIP6).ip()].map(|vip| {
+        let count = counts[&(vip, ifindex_of("uplink"))];
         (count.requests, count.responses)
     })
 }
 
-pub(crate) fn cases() {
-    case("ARP: a request for a claimed address is answered, to the asker alone").holds(|| {
-        let (mut world, _lease) = claiming();
-        let mut own = question();
-        own.to = NODE_MAC;
-        let mut probe = question();
+pub(crate) fn register_tests() {
+    case("ARP: a request for a claimed VIP gets a unicast reply").register(|| {
+        let (mut node, _lease) = node_with_claimed_vips();
+        let mut unicast = arp_request();
+        unicast.dst_mac = NODE_MAC;
+        let mut probe = arp_request();
         probe.sender_ip = [0; 4];
-        for asked in [question(), own, probe] {
+        for request in [arp_request(), unicast, probe] {
             for pad in [vec![], vec![0x5a; 18]] {
-                let frame = [asked.bytes(), pad.clone()].concat();
-                let out = [answer(&asked, NODE_MAC), pad].concat();
-                world.expect(Xdp, &frame, ArpAnswered, &out);
+                let frame = [request.to_bytes(), pad.clone()].concat();
+                let out = [arp_reply(&request, NODE_MAC), pad].concat();
+                node.assert_output(Xdp, &frame, ArpAnswered, &out);
             }
         }
-        assert_eq!(counts(&world), [(6, 6), (0, 0)]);
+        assert_eq!(arp_ndp_counters(&node), [(6, 6), (0, 0)]);
     });
-    case("ARP: what is no question for a claimed address is the stack's").holds(|| {
-        let (mut world, _lease) = claiming();
-        type Spoil = fn(&mut ArpFrame);
-        let cases: [(&str, Spoil); 8] = [
-            ("a reply", |it| it.operation = 2),
-            ("another address", |it| it.target_ip = [192, 168, 56, 12]),
-            ("an announcement", |it| it.sender_ip = VIP),
-            ("to another station", |it| it.to = OTHER_MAC),
-            ("to a group", |it| it.to = [1, 0, 0x5e, 0, 0, 1]),
-            ("by a group", |it| it.sender = ALL),
-            ("by nobody", |it| it.sender = [0; 6]),
-            ("by this interface", |it| it.sender = NODE_MAC),
-        ];
-        for (what, spoil) in cases {
-            let mut frame = question();
-            spoil(&mut frame);
-            world.leaves(what, &frame.bytes(), NotIp);
-        }
-        let whole = question().bytes();
-        for (what, at, byte) in [
-            ("not ARP", 13, 0x07),
-            ("not Ethernet", 15, 6),
-            ("not IPv4", 16, 0x86),
-            ("a wrong length of hardware addresses", 18, 8),
-            ("a wrong length of protocol addresses", 19, 16),
-        ] {
-            let mut frame = whole.clone();
-            frame[at] = byte;
-            world.leaves(what, &frame, NotIp);
-        }
-        for cut in 14..42 {
-            world.leaves("cut", &whole[..cut].to_vec(), NotIp);
-        }
-        let tagged = [&whole[..12], &[0x81, 0x00, 0, 10], &whole[12..]].concat();
-        world.leaves("tagged", &tagged, NotIp);
-        for hook in [TcIngress, TcEgress] {
-            world.untouched(hook, &whole, NotIp);
-        }
-        assert_eq!(counts(&world)[0], (0, 0));
-    });
-    case("NDP: a solicitation for a claimed address gets an advertisement").holds(|| {
-        let (mut world, _lease) = claiming();
-        let nonce = [&[14, 1, 1, 2, 3, 4, 5, 6][..], &link(CLIENT_MAC)].concat();
+    case("ARP: anything but a valid request for a claimed VIP passes to the stack").register(
+        || {
+            let (mut node, _lease) = node_with_claimed_vips();
+            type Mutation = fn(&mut ArpFrame);
+            let cases: [(&str, Mutation); 8] = [
+                ("a reply", |request| request.operation = 2),
+                ("another address", |request| {
+                    request.target_ip = [192, 168, 56, 12]
+                }),
+                ("a gratuitous ARP", |request| request.sender_ip = VIP),
+                ("to another host's MAC", |request| {
+                    request.dst_mac = OTHER_MAC
+                }),
+                ("to a multicast MAC", |request| {
+                    request.dst_mac = [1, 0, 0x5e, 0, 0, 1]
+                }),
+                ("broadcast sender MAC", |request| {
+                    request.sender_mac = BROADCAST_MAC
+                }),
+                ("zero sender MAC", |request| request.sender_mac = [0; 6]),
+                ("this interface's MAC as sender", |request| {
+                    request.sender_mac = NODE_MAC
+                }),
+            ];
+            for (description, mutate) in cases {
+                let mut frame = arp_request();
+                mutate(&mut frame);
+                node.assert_xdp_unchanged(description, &frame.to_bytes(), NotIp);
+            }
+            let valid = arp_request().to_bytes();
+            for (description, offset, byte) in [
+                ("not ARP", 13, 0x07),
+                ("not Ethernet", 15, 6),
+                ("not IPv4", 16, 0x86),
+                ("wrong hardware address length", 18, 8),
+                ("wrong protocol address length", 19, 16),
+            ] {
+                let mut frame = valid.clone();
+                frame[offset] = byte;
+                node.assert_xdp_unchanged(description, &frame, NotIp);
+            }
+            for len in 14..42 {
+                node.assert_xdp_unchanged("truncated", &valid[..len].to_vec(), NotIp);
+            }
+            let tagged = [&valid[..12], &[0x81, 0x00, 0, 10], &valid[12..]].concat();
+            node.assert_xdp_unchanged("tagged", &tagged, NotIp);
+            for hook in [TcIngress, TcEgress] {
+                node.assert_unchanged(hook, &valid, NotIp);
+            }
+            assert_eq!(arp_ndp_counters(&node)[0], (0, 0));
+        },
+    );
+    case("NDP: a solicitation for a claimed VIP gets an advertisement").register(|| {
+        let (mut node, _lease) = node_with_claimed_vips();
+        let nonce = [
+            &[14, 1, 1, 2, 3, 4, 5, 6][..],
+            &source_mac_option(CLIENT_MAC),
+        ]
+        .concat();
         let long = [&nonce[..], &[14, 2][..], &[7; 14]].concat();
-        for (dst, to) in [(GROUP, GROUP_MAC), (GROUP, NODE_MAC), (VIP6, NODE_MAC)] {
-            for options in [&link(CLIENT_MAC), &nonce, &long] {
+        for (dst, dst_mac) in [
+            (SOLICITED_NODE_IP, SOLICITED_NODE_MAC),
+            (SOLICITED_NODE_IP, NODE_MAC),
+            (VIP6, NODE_MAC),
+        ] {
+            for options in [&source_mac_option(CLIENT_MAC), &nonce, &long] {
                 let options = options.clone();
-                let asked = Solicitation {
+                let request = NeighbourSolicitation {
                     dst,
-                    to,
+                    dst_mac,
                     options,
-                    ..solicitation()
+                    ..valid_solicitation()
                 };
-                let mut asked = asked.packet();
-                let out = advertisement(CLIENT_MAC, CLIENT6, 0x40);
-                world.expect(Xdp, &asked, NdpAnswered, &out);
-                asked.parts.padding = 9;
-                world.expect(Xdp, &asked, NdpAnswered, &out);
+                let mut request = request.to_packet();
+                let out = neighbour_advertisement(CLIENT_MAC, CLIENT6, 0x40);
+                node.assert_output(Xdp, &request, NdpAnswered, &out);
+                request.headers.padding_len = 9;
+                node.assert_output(Xdp, &request, NdpAnswered, &out);
             }
         }
-        // The answer goes where the option says, not where the frame came from.
-        let mut asked = solicitation();
-        asked.options = link(OTHER_MAC);
-        let out = advertisement(OTHER_MAC, CLIENT6, 0x40);
-        world.expect(Xdp, &asked.packet(), NdpAnswered, &out);
-        assert_eq!(counts(&world)[1], (19, 19));
+        // The advertisement goes to the MAC address in the option, not to the frame's source MAC
+        // address.
+        let mut request = valid_solicitation();
+        request.options = source_mac_option(OTHER_MAC);
+        let out = neighbour_advertisement(OTHER_MAC, CLIENT6, 0x40);
+        node.assert_output(Xdp, &request.to_packet(), NdpAnswered, &out);
+        assert_eq!(arp_ndp_counters(&node)[1], (19, 19));
     });
-    case("NDP: who checks whether an address is free learns with all that it is not").holds(|| {
-        let (mut world, _lease) = claiming();
-        let mut probe = solicitation();
+    case("NDP: a DAD probe for a claimed VIP gets an advertisement to all nodes").register(|| {
+        let (mut node, _lease) = node_with_claimed_vips();
+        let mut probe = valid_solicitation();
         probe.src = "::";
-        world.leaves("with a link address", &probe.packet(), NotOurs);
+        node.assert_xdp_unchanged("with a source MAC option", &probe.to_packet(), NotOurs);
         for options in [vec![14, 1, 1, 2, 3, 4, 5, 6], vec![]] {
             probe.options = options;
-            let out = advertisement([0x33, 0x33, 0, 0, 0, 1], "ff02::1", 0x20);
-            world.expect(Xdp, &probe.packet(), NdpAnswered, &out);
+            let out = neighbour_advertisement([0x33, 0x33, 0, 0, 0, 1], "ff02::1", 0x20);
+            node.assert_output(Xdp, &probe.to_packet(), NdpAnswered, &out);
         }
-        (probe.dst, probe.to) = (VIP6, NODE_MAC);
-        world.leaves("not for the group", &probe.packet(), NotOurs);
+        (probe.dst, probe.dst_mac) = (VIP6, NODE_MAC);
+        node.assert_xdp_unchanged(
+            "not to the solicited-node address",
+            &probe.to_packet(),
+            NotOurs,
+        );
     });
-    case("NDP: what is no valid solicitation for a claimed address is the stack's").holds(|| {
-        let (mut world, _lease) = claiming();
-        type Spoil = fn(&mut Solicitation);
-        let cases: [(&str, Spoil); 21] = [
-            ("through a router", |it| it.hops = 254),
-            ("another code", |it| it.code = 1),
-            ("an advertisement", |it| it.kind = 136),
-            ("a router's solicitation", |it| it.kind = 133),
-            ("without a link address", |it| it.options = vec![]),
-            ("of a length of zero", |it| it.options[1] = 0),
-            ("an option beyond the end", |it| it.options[1] = 2),
-            ("an option of another kind", |it| it.options[0] = 2),
-            ("more options than are read", |it| {
-                it.options = link(CLIENT_MAC).repeat(5);
+    case("NDP: invalid solicitations and those for other IPs pass to the stack").register(|| {
+        let (mut node, _lease) = node_with_claimed_vips();
+        type Mutation = fn(&mut NeighbourSolicitation);
+        let cases: [(&str, Mutation); 21] = [
+            ("hop limit below 255", |request| request.hop_limit = 254),
+            ("another code", |request| request.code = 1),
+            ("an advertisement", |request| request.icmp_type = 136),
+            ("a router solicitation", |request| request.icmp_type = 133),
+            ("no source MAC option", |request| request.options = vec![]),
+            ("option length zero", |request| request.options[1] = 0),
+            ("an option beyond the end", |request| request.options[1] = 2),
+            ("another option type", |request| request.options[0] = 2),
+            ("more options than the parser reads", |request| {
+                request.options = source_mac_option(CLIENT_MAC).repeat(5);
             }),
-            ("half an option", |it| it.options.extend([14, 1, 0, 0])),
-            ("by a group", |it| it.options = link(ALL)),
-            ("by nobody", |it| it.options = link([0; 6])),
-            ("by this interface", |it| it.options = link(NODE_MAC)),
-            ("from a multicast address", |it| it.src = "ff02::1"),
-            ("from the address itself", |it| it.src = VIP6),
-            ("for another address", |it| it.target = CLIENT6),
-            ("for the group of another", |it| {
-                it.dst = "ff02::1:ff00:12";
-                it.to[5] = 0x12;
+            ("half an option", |request| {
+                request.options.extend([14, 1, 0, 0])
             }),
-            ("for a group", |it| it.target = GROUP),
-            ("for an IPv4 address", |it| {
-                it.target = "::ffff:192.168.56.11";
-                it.dst = "ff02::1:ffa8:380b";
-                it.to = NODE_MAC;
+            ("broadcast source MAC", |request| {
+                request.options = source_mac_option(BROADCAST_MAC)
             }),
-            ("to another station", |it| it.to = OTHER_MAC),
-            ("to all stations", |it| it.to = ALL),
+            ("zero source MAC", |request| {
+                request.options = source_mac_option([0; 6])
+            }),
+            ("this interface's MAC as source", |request| {
+                request.options = source_mac_option(NODE_MAC)
+            }),
+            ("from a multicast address", |request| {
+                request.src = "ff02::1"
+            }),
+            ("from the VIP itself", |request| request.src = VIP6),
+            ("for another address", |request| request.target = CLIENT6),
+            ("to another solicited-node address", |request| {
+                request.dst = "ff02::1:ff00:12";
+                request.dst_mac[5] = 0x12;
+            }),
+            ("multicast target", |request| {
+                request.target = SOLICITED_NODE_IP
+            }),
+            ("for an IPv4 address", |request| {
+                request.target = "::ffff:192.168.56.11";
+                request.dst = "ff02::1:ffa8:380b";
+                request.dst_mac = NODE_MAC;
+            }),
+            ("to another host's MAC", |request| {
+                request.dst_mac = OTHER_MAC
+            }),
+            ("to the broadcast MAC", |request| {
+                request.dst_mac = BROADCAST_MAC
+            }),
         ];
-        for (what, spoil) in cases {
-            let mut asked = solicitation();
-            spoil(&mut asked);
-            world.leaves(what, &asked.packet(), NotOurs);
+        for (description, mutate) in cases {
+            let mut request = valid_solicitation();
+            mutate(&mut request);
+            node.assert_xdp_unchanged(description, &request.to_packet(), NotOurs);
         }
-        let whole = solicitation().packet();
-        let bytes = whole.bytes();
-        for cut in 14 + 40..bytes.len() {
-            world.leaves("cut", &bytes[..cut].to_vec(), BadLength);
+        let valid = valid_solicitation().to_packet();
+        let bytes = valid.to_bytes();
+        for len in 14 + 40..bytes.len() {
+            node.assert_xdp_unchanged("truncated", &bytes[..len].to_vec(), BadLength);
         }
         let mut wrong = bytes.clone();
         wrong[57] ^= 1;
-        world.leaves("a wrong checksum", &wrong, NotOurs);
-        let short = whole.clone().payload(&octets(addr(VIP6).ip())[..8]);
-        world.leaves("short", &short, NotOurs);
-        world.leaves("tagged", &whole.clone().tagged(&[10]), NotOurs);
-        let mut extended = whole.clone();
-        extended.parts.extensions = vec![(60, 8)];
-        world.leaves("with options", &extended, NotOurs);
-        let mut fragment = whole.clone();
+        node.assert_xdp_unchanged("a wrong checksum", &wrong, NotOurs);
+        let short = valid
+            .clone()
+            .with_payload(&ip_octets(parse_addr(VIP6).ip())[..8]);
+        node.assert_xdp_unchanged("short", &short, NotOurs);
+        node.assert_xdp_unchanged("tagged", &valid.clone().with_vlan_tags(&[10]), NotOurs);
+        let mut extended = valid.clone();
+        extended.headers.ipv6_extensions = vec![(60, 8)];
+        node.assert_xdp_unchanged("with an extension header", &extended, NotOurs);
+        let mut fragment = valid.clone();
         let (id, offset, more) = (9, 0, false);
-        fragment.parts.fragment = Some(Piece { id, offset, more });
-        world.leaves("in one fragment", &fragment, NotOurs);
+        fragment.headers.fragment = Some(FragmentSpec {
+            id,
+            offset,
+            more_fragments: more,
+        });
+        node.assert_xdp_unchanged("atomic fragment", &fragment, NotOurs);
         for hook in [TcIngress, TcEgress] {
-            world.untouched(hook, &whole, NotOurs);
+            node.assert_unchanged(hook, &valid, NotOurs);
         }
-        assert_eq!(counts(&world)[1], (0, 0));
+        assert_eq!(arp_ndp_counters(&node)[1], (0, 0));
     });
-    case("nothing is answered without a lease that is in force").holds(|| {
-        let (mut world, lease) = claiming();
-        let expired = |world: &mut World| {
-            world.untouched(Xdp, &question().bytes(), ClaimExpired);
-            world.untouched(Xdp, &solicitation().packet(), ClaimExpired);
+    case("ARP and NDP go unanswered once the responder deadline has expired").register(|| {
+        let (mut node, lease) = node_with_claimed_vips();
+        let assert_unanswered = |node: &mut TestNode| {
+            node.assert_unchanged(Xdp, &arp_request().to_bytes(), ClaimExpired);
+            node.assert_unchanged(Xdp, &valid_solicitation().to_packet(), ClaimExpired);
         };
-        lease.end();
-        expired(&mut world);
+        lease.expire_now();
+        assert_unanswered(&mut node);
         assert_eq!(lease.remaining().unwrap(), Duration::ZERO);
         lease.renew(MINUTE).unwrap();
         assert!(lease.remaining().unwrap() > MINUTE / 2);
-        let out = answer(&question(), NODE_MAC);
-        world.expect(Xdp, &question().bytes(), ArpAnswered, &out);
-        // A shorter one takes the place of a longer one.
+        let out = arp_reply(&arp_request(), NODE_MAC);
+        node.assert_output(Xdp, &arp_request().to_bytes(), ArpAnswered, &out);
+        // A renewal replaces the deadline, even if the new one is earlier.
         lease.renew(Duration::from_millis(50)).unwrap();
         sleep(Duration::from_millis(60));
-        expired(&mut world);
-        assert_eq!(counts(&world), [(3, 1), (2, 0)]);
+        assert_unanswered(&mut node);
+        assert_eq!(arp_ndp_counters(&node), [(3, 1), (2, 0)]);
     });
-    case("a claim holds on its interface, until it is released, and over a restart").holds(|| {
-        let (mut world, _lease) = claiming();
-        let frame = question().bytes();
-        let asked = |world: &mut World, on: &str| {
-            world.ingress = interface(on);
-            let out = answer(&question(), find(on).mac);
-            world.expect(Xdp, &question().bytes(), ArpAnswered, &out);
+    case("a VIP claim is per interface, survives a restart and ends on release").register(|| {
+        let (mut node, _lease) = node_with_claimed_vips();
+        let frame = arp_request().to_bytes();
+        let assert_answered = |node: &mut TestNode, name: &str| {
+            node.ingress_ifindex = ifindex_of(name);
+            let out = arp_reply(&arp_request(), find_device(name).mac);
+            node.assert_output(Xdp, &arp_request().to_bytes(), ArpAnswered, &out);
         };
-        asked(&mut world, "uplink");
-        world.ingress = interface("east");
-        world.leaves("elsewhere", &frame, NotIp);
+        assert_answered(&mut node, "uplink");
+        node.ingress_ifindex = ifindex_of("east");
+        node.assert_xdp_unchanged("on an interface without the claim", &frame, NotIp);
 
-        let mut world = world.reopen();
-        assert_eq!(world.datapath.claims(), claims(&["uplink"]));
-        asked(&mut world, "uplink");
-        let both = claims(&["uplink", "east"]);
-        world.datapath.set_claims(&both).unwrap();
-        assert_eq!(counts(&world)[0], (2, 2), "what stays keeps its counts");
-        asked(&mut world, "east");
-        world.datapath.set_claims(&claims(&["uplink"])).unwrap();
-        world.leaves("released there", &frame, NotIp);
-        world.ingress = interface("uplink");
-        world.datapath.set_claims(&Claims::new()).unwrap();
-        world.leaves("released", &frame, NotIp);
-        world.leaves("released", &solicitation().packet(), NotOurs);
-        assert_eq!(world.datapath.claims(), Claims::new());
-        assert!(world.datapath.claim_counts().unwrap().is_empty());
+        let mut node = node.restart_agent();
+        assert_eq!(node.datapath.claims(), claims_on_interfaces(&["uplink"]));
+        assert_answered(&mut node, "uplink");
+        let both = claims_on_interfaces(&["uplink", "east"]);
+        node.datapath.set_claims(&both).unwrap();
+        assert_eq!(
+            arp_ndp_counters(&node)[0],
+            (2, 2),
+            "a retained claim keeps its counters"
+        );
+        assert_answered(&mut node, "east");
+        node.datapath
+            .set_claims(&claims_on_interfaces(&["uplink"]))
+            .unwrap();
+        node.assert_xdp_unchanged("released on this interface", &frame, NotIp);
+        node.ingress_ifindex = ifindex_of("uplink");
+        node.datapath.set_claims(&Claims::new()).unwrap();
+        node.assert_xdp_unchanged("released", &frame, NotIp);
+        node.assert_xdp_unchanged("released", &valid_solicitation().to_packet(), NotOurs);
+        assert_eq!(node.datapath.claims(), Claims::new());
+        assert!(node.datapath.claim_counts().unwrap().is_empty());
     });
-    case("a claim on an interface that the program does not know is the stack's").holds(|| {
-        let (mut world, _lease) = claiming();
-        world.datapath.set_claims(&claims(&["side"])).unwrap();
-        world.ingress = interface("side");
-        world.leaves("ARP", &question().bytes(), NotIp);
-        world.leaves("NDP", &solicitation().packet(), NotOurs);
+    case("ARP and NDP for a claim on an unattached interface pass to the stack").register(|| {
+        let (mut node, _lease) = node_with_claimed_vips();
+        node.datapath
+            .set_claims(&claims_on_interfaces(&["side"]))
+            .unwrap();
+        node.ingress_ifindex = ifindex_of("side");
+        node.assert_xdp_unchanged("ARP", &arp_request().to_bytes(), NotIp);
+        node.assert_xdp_unchanged("NDP", &valid_solicitation().to_packet(), NotOurs);
     });
 }

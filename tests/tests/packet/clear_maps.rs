@@ -1,8 +1,8 @@
-//! Emptying maps, whatever they hold: by their file descriptors and sizes alone, so that
-//! a map that the program gains is emptied too.
+//! Clears BPF maps generically, using only their file descriptors and sizes, so that newly added
+//! maps are cleared too.
 #![allow(
     unsafe_code,
-    reason = "bpf(2) has no safe face that takes keys of any size"
+    reason = "there is no safe wrapper of bpf(2) for keys of arbitrary size"
 )]
 
 use std::{
@@ -20,51 +20,52 @@ use aya::{
 use memmap2::MmapOptions;
 use nix::{errno::Errno, libc};
 
-/// Entries of an array that are looked at by one call.
-const BATCH: u32 = 4096;
+/// Number of array entries that one batch lookup reads.
+const BATCH_SIZE: u32 = 4096;
 
-/// Arrays of so many entries and more are not looked at to their ends.
-const LARGE: u32 = 1 << 16;
+/// In arrays with at least this many entries, clearing stops at the first batch that is all zeros.
+const LARGE_ARRAY_LEN: u32 = 1 << 16;
 
-/// Bytes of a value of many words that are looked at together.
-const WORDS: usize = 1 << 20;
+/// Chunk size in bytes for clearing a memory-mapped array value. Only larger values are
+/// memory-mapped.
+const MMAP_CHUNK_BYTES: usize = 1 << 20;
 
-/// Commands of bpf(2).
-const UPDATE: i64 = 2;
-const DELETE: i64 = 3;
-const NEXT_KEY: i64 = 4;
-const LOOKUP_BATCH: i64 = 24;
+/// Command numbers of bpf(2).
+const BPF_MAP_UPDATE_ELEM: i64 = 2;
+const BPF_MAP_DELETE_ELEM: i64 = 3;
+const BPF_MAP_GET_NEXT_KEY: i64 = 4;
+const BPF_MAP_LOOKUP_BATCH: i64 = 24;
 
-/// `union bpf_attr` for one element.
+/// The layout of `union bpf_attr` for commands on a single map element.
 #[repr(C)]
-struct Element {
-    map: u32,
+struct ElementAttr {
+    map_fd: u32,
     _pad: u32,
     key: u64,
-    /// The value, or the next key.
+    /// Pointer to the value, or to the next key for BPF_MAP_GET_NEXT_KEY.
     value: u64,
     flags: u64,
 }
 
-/// `union bpf_attr` for many elements.
+/// The layout of `union bpf_attr` for batch commands on a map.
 #[repr(C)]
-struct Batch {
-    after: u64,
-    last: u64,
+struct BatchAttr {
+    in_batch: u64,
+    out_batch: u64,
     keys: u64,
     values: u64,
     count: u32,
-    map: u32,
+    map_fd: u32,
     element_flags: u64,
     flags: u64,
 }
 
-/// Pinned maps, and all others of the programs that use any of them.
+/// Returns the pinned maps, and every other map of the programs that use one of them.
 pub(crate) fn maps_of_programs_that_use(pins: &[PathBuf]) -> Vec<MapInfo> {
     let pinned = pins.iter().map(|pin| MapInfo::from_pin(pin).unwrap().id());
     let pinned: BTreeSet<u32> = pinned.collect();
     let mut maps = pinned.clone();
-    // Programs of others may go away meanwhile.
+    // Ignore errors: unrelated programs may be unloaded during the iteration.
     for program in loaded_programs().flatten() {
         if let Ok(Some(ids)) = program.map_ids()
             && ids.iter().any(|id| pinned.contains(id))
@@ -76,96 +77,102 @@ pub(crate) fn maps_of_programs_that_use(pins: &[PathBuf]) -> Vec<MapInfo> {
     maps.map(Result::unwrap).collect()
 }
 
-pub(crate) fn empty(map: &MapInfo) {
+pub(crate) fn clear_map(map: &MapInfo) {
     let fd = map.fd().unwrap();
     let fd = fd.as_fd();
     let name = map.name_as_str().unwrap_or_default();
     match map.map_type().unwrap() {
-        // Constants, what programs say to people and to the agent, and what is drawn once.
-        _ if name.contains(".rodata") || ["AYA_LOGS", "ADMISSIONS", "SECRET"].contains(&name) => {}
-        MapType::Hash | MapType::LruHash | MapType::LpmTrie => empty_hash(fd, map.key_size()),
-        MapType::Array if map.value_size() as usize > WORDS => empty_words(fd, map.value_size()),
-        MapType::Array => empty_array(fd, map.value_size(), map.max_entries()),
+        // Keep read-only data, the ring buffers to userspace and the random hash secret.
+        _ if name.contains(".rodata")
+            || ["AYA_LOGS", "BYPASS_REQUESTS", "SECRET"].contains(&name) => {}
+        MapType::Hash | MapType::LruHash | MapType::LpmTrie => clear_hash_map(fd, map.key_size()),
+        MapType::Array if map.value_size() as usize > MMAP_CHUNK_BYTES => {
+            clear_mmapped_array(fd, map.value_size())
+        }
+        MapType::Array => clear_array(fd, map.value_size(), map.max_entries()),
         MapType::PerCpuArray => {
             let cpus = aya::util::nr_cpus().unwrap() as u32;
             let size = map.value_size().next_multiple_of(8) * cpus;
-            empty_array(fd, size, map.max_entries());
+            clear_array(fd, size, map.max_entries());
         }
-        other => panic!("map {name}: how is one of type {other:?} emptied?"),
+        other => panic!("map {name}: clearing maps of type {other:?} is not implemented"),
     }
 }
 
-fn empty_hash(map: BorrowedFd<'_>, key_size: u32) {
+fn clear_hash_map(map: BorrowedFd<'_>, key_size: u32) {
     let mut key = vec![0_u8; key_size as usize];
     loop {
-        match element(NEXT_KEY, map, ptr::null(), key.as_mut_ptr()) {
+        match run_element_command(BPF_MAP_GET_NEXT_KEY, map, ptr::null(), key.as_mut_ptr()) {
             Err(Errno::ENOENT) => return,
             result => result.unwrap(),
         }
-        match element(DELETE, map, key.as_ptr(), ptr::null_mut()) {
-            // The table of an LRU map drops entries by itself.
+        match run_element_command(BPF_MAP_DELETE_ELEM, map, key.as_ptr(), ptr::null_mut()) {
+            // An LRU map may have evicted the entry already.
             Err(Errno::ENOENT) => {}
             result => result.unwrap(),
         }
     }
 }
 
-/// Zeroes what is not zero. In the largest arrays places are given out from the lowest on, so
-/// that a long stretch of zeros is the end: the whole of them would take seconds.
-fn empty_array(map: BorrowedFd<'_>, value_size: u32, len: u32) {
-    // Kept from map to map: on an emulated processor the page faults of new ones take most of the time.
+/// Zeroes all non-zero values of an array. Large arrays are allocated from index 0 upwards, so the
+/// scan stops at a long run of zeros; a full scan would take seconds.
+fn clear_array(map: BorrowedFd<'_>, value_size: u32, len: u32) {
+    // Reuse the buffers: on an emulated CPU, page faults on new buffers would dominate the run
+    // time.
     thread_local! {
         static BUFFERS: RefCell<[Vec<u8>; 2]> = const { RefCell::new([Vec::new(), Vec::new()]) };
     }
     let size = value_size as usize;
     BUFFERS.with_borrow_mut(|[zero, values]| {
-        let room = size * BATCH.min(len) as usize;
+        let batch_bytes = size * BATCH_SIZE.min(len) as usize;
         zero.resize(zero.len().max(size), 0);
-        values.resize(values.len().max(room), 0);
-        zero_values(map, len, &mut zero[..size], &mut values[..room]);
+        values.resize(values.len().max(batch_bytes), 0);
+        zero_array_in_batches(map, len, &mut zero[..size], &mut values[..batch_bytes]);
     });
 }
 
-/// The same for the one value of an array that is mapped into memory.
-fn empty_words(map: BorrowedFd<'_>, size: u32) {
-    static ZEROS: [u8; WORDS] = [0; WORDS];
+/// Zeroes the single value of an array through mmap, stopping at the first chunk that is all zeros.
+fn clear_mmapped_array(map: BorrowedFd<'_>, size: u32) {
+    static ZEROS: [u8; MMAP_CHUNK_BYTES] = [0; MMAP_CHUNK_BYTES];
     let mut options = MmapOptions::new();
     options.len(size as usize);
-    // SAFETY: other processes may read and write it, as they do while the datapath is in use; nobody
-    // relies on what is read here.
+    // SAFETY: the mapping may be accessed concurrently, as it is while the datapath runs, but
+    // nothing relies on the values read here.
     let mut value = unsafe { options.map_mut(&map) }.unwrap();
-    for words in value.chunks_mut(WORDS) {
-        if *words == ZEROS[..words.len()] {
+    for chunk in value.chunks_mut(MMAP_CHUNK_BYTES) {
+        if *chunk == ZEROS[..chunk.len()] {
             return;
         }
-        words.fill(0);
+        chunk.fill(0);
     }
 }
 
-fn zero_values(map: BorrowedFd<'_>, len: u32, zero: &mut [u8], values: &mut [u8]) {
+fn zero_array_in_batches(map: BorrowedFd<'_>, len: u32, zero: &mut [u8], values: &mut [u8]) {
     let size = zero.len();
     let mut after = None;
     let mut index = 0;
     while index < len {
-        let (count, last) = lookup(map, after, values, size);
+        let (count, last) = lookup_batch(map, after, values, size);
         let mut dirty = false;
         for value in values.chunks(size).take(count as usize) {
             if value != &*zero {
                 let key = u32::to_ne_bytes(index);
-                element(UPDATE, map, key.as_ptr(), zero.as_mut_ptr()).unwrap();
+                run_element_command(BPF_MAP_UPDATE_ELEM, map, key.as_ptr(), zero.as_mut_ptr())
+                    .unwrap();
                 dirty = true;
             }
             index += 1;
         }
-        if !dirty && len >= LARGE || count == 0 {
+        if !dirty && len >= LARGE_ARRAY_LEN || count == 0 {
             return;
         }
         after = Some(last);
     }
 }
 
-/// Reads values that follow those of an earlier call, and says how many.
-fn lookup(
+/// Reads the next batch of array values after the position `after`. Returns the number of values
+/// read and the new position.
+fn lookup_batch(
     map: BorrowedFd<'_>,
     after: Option<u32>,
     values: &mut [u8],
@@ -174,38 +181,45 @@ fn lookup(
     let capacity = values.len() / value_size;
     let mut keys = vec![0_u32; capacity];
     let mut last = 0_u32;
-    let mut batch = Batch {
-        after: after.as_ref().map_or(0, |it| ptr::from_ref(it) as u64),
-        last: ptr::from_mut(&mut last) as u64,
+    let mut batch = BatchAttr {
+        in_batch: after
+            .as_ref()
+            .map_or(0, |position| ptr::from_ref(position) as u64),
+        out_batch: ptr::from_mut(&mut last) as u64,
         keys: keys.as_mut_ptr() as u64,
         values: values.as_mut_ptr() as u64,
         count: capacity as u32,
-        map: map.as_raw_fd().cast_unsigned(),
+        map_fd: map.as_raw_fd().cast_unsigned(),
         element_flags: 0,
         flags: 0,
     };
-    match bpf(LOOKUP_BATCH, &mut batch) {
-        // Fewer were left than there is room for.
+    match bpf_syscall(BPF_MAP_LOOKUP_BATCH, &mut batch) {
+        // ENOENT means that the array ended before the buffer was full.
         Ok(()) | Err(Errno::ENOENT) => (batch.count, last),
         Err(error) => panic!("reading an array: {error}"),
     }
 }
 
-fn element(command: i64, map: BorrowedFd<'_>, key: *const u8, value: *mut u8) -> Result<(), Errno> {
-    let mut element = Element {
-        map: map.as_raw_fd().cast_unsigned(),
+fn run_element_command(
+    command: i64,
+    map: BorrowedFd<'_>,
+    key: *const u8,
+    value: *mut u8,
+) -> Result<(), Errno> {
+    let mut attributes = ElementAttr {
+        map_fd: map.as_raw_fd().cast_unsigned(),
         _pad: 0,
         key: key as u64,
         value: value as u64,
         flags: 0,
     };
-    bpf(command, &mut element)
+    bpf_syscall(command, &mut attributes)
 }
 
-/// bpf(2) with attributes that begin as `union bpf_attr` does for the command, and whose addresses
-/// have room for what the kernel reads and writes there.
-pub(crate) fn bpf<T>(command: i64, attributes: &mut T) -> Result<(), Errno> {
+/// Calls bpf(2). `attributes` must have the layout of `union bpf_attr` for `command`, and its
+/// pointers must refer to buffers that are large enough for the kernel's reads and writes.
+pub(crate) fn bpf_syscall<T>(command: i64, attributes: &mut T) -> Result<(), Errno> {
     let (attributes, size) = (ptr::from_mut(attributes), size_of::<T>());
-    // SAFETY: what the callers have to see to.
+    // SAFETY: callers guarantee the layout and the buffer sizes documented above.
     Errno::result(unsafe { libc::syscall(libc::SYS_bpf, command, attributes, size) }).map(drop)
 }

@@ -1,5 +1,5 @@
-//! One client port towards two addresses of one pod: the pod must be able to tell the flows apart, and
-//! each gets its replies.
+//! Tests connections from one client port to several addresses of the same pod. The pod must see
+//! distinct tuples, and each reply must come from the address that the client used.
 
 use std::collections::BTreeSet;
 
@@ -8,58 +8,77 @@ use lb_model::Service;
 
 use crate::prelude::*;
 
-/// A service with two frontends, and what gives another to its pods.
-fn services(side: &Side, algorithm: Algorithm) -> [Service; 2] {
-    let pods = &side.pods[..1];
+/// Returns two services with the same single pod: one with two frontends and one with a third.
+fn services_sharing_one_pod(family: &FamilyAddrs, algorithm: Algorithm) -> [Service; 2] {
+    let pods = &family.local_pods[..1];
     let service = |frontends: &[&str]| Service {
         algorithm,
-        ..maglev(frontends, pods)
+        ..maglev_service(frontends, pods)
     };
-    [service(&[side.vip, side.second]), service(&[side.third])]
+    [
+        service(&[family.vip, family.second_frontend]),
+        service(&[family.third_frontend]),
+    ]
 }
 
-pub(crate) fn cases() {
-    case("collision: in any order of a pod's addresses all connections live").holds(|| {
-        for side in SIDES {
-            let pod = side.pods[0];
-            let ways = [side.vip, side.second, side.third, pod];
-            for algorithm in [Algorithm::Maglev, Algorithm::RoundRobin] {
-                let mut world = World::new(&services(&side, algorithm)).settled();
-                for (n, first) in (0..).zip(ways) {
-                    // All come by the ports of one client, and each goes on while others begin.
-                    let mut open = Vec::new();
-                    for way in [first].into_iter().chain(ways).chain([first]) {
-                        if !open.contains(&way) {
-                            open.push(way);
-                            connect(&mut world, &side.segment(n, SYN).to(way));
+pub(crate) fn register_tests() {
+    case("tuple collision: connections from one port to one pod via several addresses all work")
+        .register(|| {
+            for family in FAMILIES {
+                let pod = family.local_pods[0];
+                let destinations = [
+                    family.vip,
+                    family.second_frontend,
+                    family.third_frontend,
+                    pod,
+                ];
+                for algorithm in [Algorithm::Maglev, Algorithm::RoundRobin] {
+                    let mut node = TestNode::new(&services_sharing_one_pod(&family, algorithm))
+                        .after_drain_window();
+                    for (n, first) in (0..).zip(destinations) {
+                        // All connections use the same client port, and each stays active while the
+                        // next ones are opened.
+                        let mut open = Vec::new();
+                        for destination in [first].into_iter().chain(destinations).chain([first]) {
+                            if !open.contains(&destination) {
+                                open.push(destination);
+                                exchange_segments(
+                                    &mut node,
+                                    &family.tcp_to_vip(n, SYN).with_dst(destination),
+                                );
+                            }
+                            let sources = open.iter().map(|destination| {
+                                let packet = family.tcp_to_vip(n, ACK).with_dst(destination);
+                                exchange_segments(&mut node, &packet)
+                            });
+                            let sources: BTreeSet<String> = sources.collect();
+                            assert_eq!(
+                                sources.len(),
+                                open.len(),
+                                "the pod sees two connections with the same tuple"
+                            );
                         }
-                        let seen = open.iter().map(|way| {
-                            let packet = side.segment(n, ACK).to(way);
-                            connect(&mut world, &packet)
-                        });
-                        let seen: BTreeSet<String> = seen.collect();
-                        assert_eq!(seen.len(), open.len(), "the pod takes two for one");
                     }
                 }
             }
-        }
-    });
+        });
 }
 
-/// Sends a client's segment, and the answer to that; gives the source that the pod sees.
+/// Sends a client's segment and the pod's reply, and checks the reply's addresses. Returns the
+/// source address that the pod sees.
 #[track_caller]
-fn connect(world: &mut World, packet: &Packet) -> String {
-    let (client, way) = endpoints(&packet.bytes());
-    let (seen, pod) = endpoints(&world.run(packet));
-    let reply = tcp(&pod, &seen, SYN | ACK);
-    let out = world
+fn exchange_segments(node: &mut TestNode, packet: &Packet) -> String {
+    let (client, destination) = src_and_dst(&packet.to_bytes());
+    let (source, pod) = src_and_dst(&node.run_xdp_unchecked(packet));
+    let reply = tcp(&pod, &source, SYN | ACK);
+    let out = node
         .datapath
-        .test_run(TcEgress, &reply.bytes(), world.ingress)
+        .test_run(TcEgress, &reply.to_bytes(), node.ingress_ifindex)
         .unwrap();
     assert_eq!(
-        endpoints(&out.bytes),
-        (way, client),
-        "whom the answer reaches"
+        src_and_dst(&out.bytes),
+        (destination, client),
+        "source and destination of the reply"
     );
-    seen
+    source
 }

@@ -1,123 +1,161 @@
-//! Packets between peers: handed over as they are, delivered where they arrive, and never
-//! sent on from there.
+//! Tests direct server return (DSR): a packet goes unchanged to the backend's node, which delivers
+//! it locally and never forwards it again.
 
-use crate::{icmp_errors::about_reply, prelude::*};
+use crate::{icmp_errors::icmp_error_about_reply, prelude::*};
 
-/// A service with one backend, which is on this node.
-fn on(node: &str, backend: &str) -> World {
-    let mut service = dsr(service(&[WEB], &[backend]));
+/// Returns a test node with a DSR service whose only backend runs on the node `node_name`.
+fn node_with_backend_on(node_name: &str, backend: &str) -> TestNode {
+    let mut service = with_dsr(rr_service(&[WEB_VIP], &[backend]));
     for endpoint in service.endpoints.values_mut() {
-        endpoint.node = Some(node.to_owned());
+        endpoint.node = Some(node_name.to_owned());
     }
-    World::new(&[service])
+    TestNode::new(&[service])
 }
 
-/// Services over TCP and UDP whose backends take turns.
-fn world(side: &Side, backends: &[&str]) -> World {
-    World::new(&side.services(backends).map(dsr))
+/// Returns a test node with round-robin DSR services for TCP and UDP.
+fn dsr_node(family: &FamilyAddrs, backends: &[&str]) -> TestNode {
+    TestNode::new(&family.tcp_and_udp_services(backends).map(with_dsr))
 }
 
-pub(crate) fn cases() {
-    case("dsr: both hooks hand a packet over to the backend's node unchanged").holds(|| {
-        for side in SIDES {
-            let mut world = world(&side, &side.there[..1]);
-            world.untouched(Xdp, &side.segment(0, SYN).ttl(1), TtlExpired);
-            assert_eq!(world.recorded(), (0, 0));
+pub(crate) fn register_tests() {
+    case("DSR: XDP and TC forward the IP packet unchanged to the backend's node").register(|| {
+        for family in FAMILIES {
+            let mut node = dsr_node(&family, &family.remote_pods[..1]);
+            node.assert_unchanged(Xdp, &family.tcp_to_vip(0, SYN).with_ttl(1), TtlExpired);
+            assert_eq!(node.flow_and_reply_counts(), (0, 0));
             for packet in [
-                side.segment(0, SYN).ttl(2),
-                side.segment(0, ACK).payload(b"GET /").extended(),
-                udp(&side.client(0), side.vip, b"query"),
+                family.tcp_to_vip(0, SYN).with_ttl(2),
+                family
+                    .tcp_to_vip(0, ACK)
+                    .with_payload(b"GET /")
+                    .with_extension_headers(),
+                udp(&family.client_addr(0), family.vip, b"query"),
             ] {
-                let out = packet.clone().link(FROM_HERE, REMOTE_MAC);
-                world.expect(Xdp, &packet, ForwardDsr, &out);
-                world.expect(TcIngress, &packet, ForwardDsr, &out);
-                // Behind a tag it leaves by TC, without it.
-                let tagged = packet.tagged(&[10]);
-                world.untouched(Xdp, &tagged, LeftToTc);
-                world.expect(TcIngress, &tagged, ForwardDsr, &out);
+                let out = packet.clone().with_macs(OWN_DSR_MAC, REMOTE_MAC);
+                node.assert_output(Xdp, &packet, ForwardDsr, &out);
+                node.assert_output(TcIngress, &packet, ForwardDsr, &out);
+                // XDP leaves a VLAN-tagged packet to TC, which forwards it without the tag.
+                let tagged = packet.with_vlan_tags(&[10]);
+                node.assert_unchanged(Xdp, &tagged, LeftToTc);
+                node.assert_output(TcIngress, &tagged, ForwardDsr, &out);
             }
         }
     });
-    case("dsr: fragments follow the first").holds(|| {
-        let mut world = world(&V4, &V4.there[..1]);
-        let whole = udp(CLIENT, WEB, &[7; 8000]);
-        let out = whole.clone().link(FROM_HERE, REMOTE_MAC).cut(9);
-        for (part, out) in whole.cut(9).iter().zip(out) {
-            world.expect(Xdp, part, ForwardDsr, &out);
+    case("DSR: all fragments of a packet go to the same node as the first").register(|| {
+        let mut node = dsr_node(&V4, &V4.remote_pods[..1]);
+        let datagram = udp(CLIENT, WEB_VIP, &[7; 8000]);
+        let out = datagram
+            .clone()
+            .with_macs(OWN_DSR_MAC, REMOTE_MAC)
+            .fragment_for_min_mtu(9);
+        for (fragment, out) in datagram.fragment_for_min_mtu(9).iter().zip(out) {
+            node.assert_output(Xdp, fragment, ForwardDsr, &out);
         }
     });
-    case("dsr: round robin is exact over all nodes, and flows stay").holds(|| {
-        let mut world = world(&V4, &[POD, V4.there[0]]);
-        for (n, verdict) in (0..6).zip([ForwardLocal, ForwardDsr].into_iter().cycle()) {
-            for flags in [SYN, ACK] {
-                world.send(Xdp, &V4.segment(n, flags), verdict);
+    case("DSR: round robin alternates local and remote pods, and flows keep their backend")
+        .register(|| {
+            let mut node = dsr_node(&V4, &[POD, V4.remote_pods[0]]);
+            for (n, verdict) in (0..6).zip([ForwardLocal, ForwardDsr].into_iter().cycle()) {
+                for flags in [SYN, ACK] {
+                    node.assert_verdict(Xdp, &V4.tcp_to_vip(n, flags), verdict);
+                }
             }
-        }
-        assert_eq!(world.state(&V4.client(1)), "established", "without a reply");
-        assert_eq!(
-            world.state(&V4.client(0)),
-            "syn-sent",
-            "a pod here would reply"
-        );
-        world.send(Xdp, &V4.segment(1, FIN | ACK), ForwardDsr);
-        assert_eq!(world.state(&V4.client(1)), "closing");
-        // Nobody remembers this one.
-        world.send(Xdp, &V4.segment(9, ACK), RefusedReset);
-        // Errors about replies go to where those come from.
-        let error = about_reply(&V4, 1, WEB);
-        let out = error.clone().link(FROM_HERE, REMOTE_MAC);
-        world.expect(Xdp, &error, ErrorDsr, &out);
-        world.expect(TcIngress, &error, ErrorDsr, &out);
-        let (error, out) = (about_reply(&V4, 0, WEB), about_reply(&V4, 0, POD));
-        world.expect(Xdp, &handed(error), ErrorLocal, &handed(out));
-    });
-    case("dsr: packets from a peer go to pods of this node alone").holds(|| {
-        for side in SIDES {
-            let [a, b, _] = side.pods;
-            let mut world = world(&side, &[a, b, side.there[0]]);
+            assert_eq!(
+                node.flow_state(&V4.client_addr(1)),
+                "a DSR flow is established without a reply",
+                "without a reply"
+            );
+            assert_eq!(
+                node.flow_state(&V4.client_addr(0)),
+                "syn-sent",
+                "a local flow waits for the pod's reply"
+            );
+            node.assert_verdict(Xdp, &V4.tcp_to_vip(1, FIN | ACK), ForwardDsr);
+            assert_eq!(node.flow_state(&V4.client_addr(1)), "closing");
+            // An ACK without a flow entry is reset.
+            node.assert_verdict(Xdp, &V4.tcp_to_vip(9, ACK), RefusedReset);
+            // An ICMP error about a reply goes to the backend that sent the reply.
+            let error = icmp_error_about_reply(&V4, 1, WEB_VIP);
+            let out = error.clone().with_macs(OWN_DSR_MAC, REMOTE_MAC);
+            node.assert_output(Xdp, &error, ErrorDsr, &out);
+            node.assert_output(TcIngress, &error, ErrorDsr, &out);
+            let (error, out) = (
+                icmp_error_about_reply(&V4, 0, WEB_VIP),
+                icmp_error_about_reply(&V4, 0, POD),
+            );
+            node.assert_output(Xdp, &from_dsr_peer(error), ErrorLocal, &from_dsr_peer(out));
+        });
+    case("DSR: packets forwarded by a peer are balanced over local pods only").register(|| {
+        for family in FAMILIES {
+            let [a, b, _] = family.local_pods;
+            let mut node = dsr_node(&family, &[a, b, family.remote_pods[0]]);
             for (n, pod) in (0..6).zip([a, b].into_iter().cycle()) {
                 for flags in [SYN, ACK] {
-                    world.delivers(&handed(side.segment(n, flags)), pod);
+                    node.assert_dnat_to_pod(&from_dsr_peer(family.tcp_to_vip(n, flags)), pod);
                 }
-                world.restores(&tcp(pod, &side.client(n), ACK), side.vip);
+                node.assert_reverse_nat(&tcp(pod, &family.client_addr(n), ACK), family.vip);
             }
         }
     });
-    case("dsr: what a peer handed over is never sent on").holds(|| {
-        let elsewhere = "192.168.56.11:81";
+    case("DSR: a packet forwarded by a peer is never forwarded to another node").register(|| {
+        let nat_frontend = "192.168.56.11:81";
         let services = [
-            dsr(service(&[WEB], &V4.there)),
-            service(&[elsewhere], &[REMOTE]),
+            with_dsr(rr_service(&[WEB_VIP], &V4.remote_pods)),
+            rr_service(&[nat_frontend], &[REMOTE]),
         ];
-        let mut world = World::new(&services);
-        let request = tcp(CLIENT, elsewhere, SYN);
+        let mut node = TestNode::new(&services);
+        let request = tcp(CLIENT, nat_frontend, SYN);
         for hook in [Xdp, TcIngress] {
-            for packet in [V4.segment(0, SYN), V4.segment(0, ACK), request.clone()] {
-                world.untouched(hook, &handed(packet), NotHere);
+            for packet in [
+                V4.tcp_to_vip(0, SYN),
+                V4.tcp_to_vip(0, ACK),
+                request.clone(),
+            ] {
+                node.assert_unchanged(hook, &from_dsr_peer(packet), NotHere);
             }
         }
-        // Nor does a flow that this node began itself, as the one that announced the VIP then.
-        world.send(Xdp, &V4.segment(0, SYN), ForwardDsr);
-        world.untouched(Xdp, &handed(V4.segment(0, ACK)), NotHere);
-        world.untouched(Xdp, &handed(about_reply(&V4, 0, WEB)), NotHere);
-        // Nor is an answer of a backend, which no peer hands over.
-        let source = world.goes_by_nat(Xdp, &request, REMOTE);
-        world.untouched(Xdp, &handed(tcp(REMOTE, &source, ACK)), NotOurs);
+        // This also holds for a flow that this node created itself while it announced the VIP.
+        node.assert_verdict(Xdp, &V4.tcp_to_vip(0, SYN), ForwardDsr);
+        node.assert_unchanged(Xdp, &from_dsr_peer(V4.tcp_to_vip(0, ACK)), NotHere);
+        node.assert_unchanged(
+            Xdp,
+            &from_dsr_peer(icmp_error_about_reply(&V4, 0, WEB_VIP)),
+            NotHere,
+        );
+        // A NAT backend's reply is not translated if it carries the DSR marker, because no peer
+        // forwards replies.
+        let source = node.assert_nat_forward(Xdp, &request, REMOTE);
+        node.assert_unchanged(Xdp, &from_dsr_peer(tcp(REMOTE, &source, ACK)), NotOurs);
     });
-    case("dsr: a client on the backend's own node is served by nat, and keeps it").holds(|| {
-        let (client, there) = ("192.168.56.102:5000", V4.there[0]);
-        let mut world = world(&V4, &[there]);
-        let segment = |flags| tcp(client, WEB, flags).link(REMOTE_MAC, NODE_MAC);
-        let source = world.goes_by_nat(Xdp, &segment(SYN), there);
-        assert_eq!(world.goes_by_nat(Xdp, &segment(ACK), there), source);
-        let reply = tcp(there, &source, ACK).link(REMOTE_MAC, NODE_MAC);
-        let out = reply.clone().from(WEB).to(client).sent_on(REMOTE_MAC);
-        world.expect(Xdp, &reply, ReplyNat, &out);
-    });
-    case("dsr: a silent node gets nothing, one on another LAN is reached by nat").holds(|| {
-        on("far", REMOTE).goes_by_nat(Xdp, &V4.segment(0, SYN), REMOTE);
-        let mut world = on("silent", V4.there[0]);
-        world.untouched(Xdp, &V4.segment(0, SYN), LeftToTc);
-        world.untouched(TcIngress, &V4.segment(0, SYN), NoPeer);
-    });
+    case("DSR: a client on the backend's node is served by NAT for the whole flow").register(
+        || {
+            let (client, remote_pod) = ("192.168.56.102:5000", V4.remote_pods[0]);
+            let mut node = dsr_node(&V4, &[remote_pod]);
+            let segment = |flags| tcp(client, WEB_VIP, flags).with_macs(REMOTE_MAC, NODE_MAC);
+            let source = node.assert_nat_forward(Xdp, &segment(SYN), remote_pod);
+            assert_eq!(
+                node.assert_nat_forward(Xdp, &segment(ACK), remote_pod),
+                source
+            );
+            let reply = tcp(remote_pod, &source, ACK).with_macs(REMOTE_MAC, NODE_MAC);
+            let out = reply
+                .clone()
+                .with_src(WEB_VIP)
+                .with_dst(client)
+                .forwarded_to(REMOTE_MAC);
+            node.assert_output(Xdp, &reply, ReplyNat, &out);
+        },
+    );
+    case("DSR: falls back to NAT for an off-link node, and drops for an unresolved node").register(
+        || {
+            node_with_backend_on("far", REMOTE).assert_nat_forward(
+                Xdp,
+                &V4.tcp_to_vip(0, SYN),
+                REMOTE,
+            );
+            let mut node = node_with_backend_on("silent", V4.remote_pods[0]);
+            node.assert_unchanged(Xdp, &V4.tcp_to_vip(0, SYN), LeftToTc);
+            node.assert_unchanged(TcIngress, &V4.tcp_to_vip(0, SYN), NoPeer);
+        },
+    );
 }

@@ -1,68 +1,97 @@
-//! What becomes of a change of which not all can be written.
+//! Tests recovery from a map update that fails partway through.
 
 use aya::maps::HashMap;
-use lb_common::{Entry, Frontend, Port};
+use lb_common::{Frontend, FrontendValue, Port};
 use lb_model::Service;
 
 use crate::prelude::*;
 
-/// Takes the room that map `FRONTENDS` has left, for as long as `meanwhile` runs.
-fn without_room(world: &mut World, meanwhile: impl FnOnce(&mut World)) {
-    let mut frontends: HashMap<_, Frontend, Entry> = world.datapath.map("FRONTENDS");
+/// Fills the `FRONTENDS` map to capacity with dummy entries, runs `action`, and removes those
+/// entries.
+fn with_full_frontends_map(node: &mut TestNode, action: impl FnOnce(&mut TestNode)) {
+    let mut frontends: HashMap<_, Frontend, FrontendValue> = node.datapath.open_map("FRONTENDS");
     let addresses = (0..=u16::MAX).map(|n| [198, 18, (n >> 8) as u8, n as u8]);
     let addresses = addresses.map(std::net::Ipv4Addr::from);
-    let others = addresses.map(|addr| Frontend::new(addr.into(), Port::new(9), 6));
-    let there = |it: &Frontend| frontends.insert(it, Entry::new(0, false), 0).is_ok();
-    let others: Vec<_> = others.take_while(there).collect();
-    meanwhile(world);
-    for other in others {
-        frontends.remove(&other).unwrap();
+    let fillers = addresses.map(|addr| Frontend::new(addr.into(), Port::new(9), 6));
+    let try_insert = |frontend: &Frontend| {
+        frontends
+            .insert(frontend, FrontendValue::new(0, false), 0)
+            .is_ok()
+    };
+    let fillers: Vec<_> = fillers.take_while(try_insert).collect();
+    action(node);
+    for filler in fillers {
+        frontends.remove(&filler).unwrap();
     }
 }
 
-/// What is served by a frontend before, and by two with other pods after; and a world of the
-/// former, in which the latter could not be written whole.
-fn failed(side: &Side) -> (World, [Service; 1], [Service; 1]) {
-    let [first, others @ ..] = side.pods;
-    let before = [maglev(&[side.vip], &[first])];
-    let after = [maglev(&[side.vip, side.second], &others)];
-    let mut world = World::new(&before);
-    without_room(&mut world, |world| {
-        let refused = world.try_change(&after).unwrap_err();
-        assert!(refused.to_string().contains("FRONTENDS"), "{refused}");
+/// Returns a node on which an update failed partway, and the services before and after that update.
+/// The update adds a frontend and replaces the pods.
+fn node_after_failed_update(family: &FamilyAddrs) -> (TestNode, [Service; 1], [Service; 1]) {
+    let [first, other_pods @ ..] = family.local_pods;
+    let before = [maglev_service(&[family.vip], &[first])];
+    let after = [maglev_service(
+        &[family.vip, family.second_frontend],
+        &other_pods,
+    )];
+    let mut node = TestNode::new(&before);
+    with_full_frontends_map(&mut node, |node| {
+        let error = node.try_set_services(&after).unwrap_err();
+        assert!(error.to_string().contains("FRONTENDS"), "{error}");
     });
-    for pod in all(&mut world, side, SYN) {
-        assert!(side.pods.contains(&&pod[..]), "{pod}");
+    for pod in send_on_all_flows(&mut node, family, SYN) {
+        assert!(family.local_pods.contains(&&pod[..]), "{pod}");
     }
-    (world, before, after)
+    (node, before, after)
 }
 
-pub(crate) fn cases() {
-    case("a change that failed midway: the next one writes what it lacked").holds(|| {
-        for side in SIDES {
-            let (mut world, _, after) = failed(&side);
-            world.change(&after);
-            let mut pods = all(&mut world, &side, SYN);
-            let further = FLOWS..2 * FLOWS;
-            pods.extend(further.map(|n| world.served(&side.segment(n, SYN).to(side.second))));
-            let new = |pod: &String| side.pods[1..].contains(&&pod[..]);
-            assert!(pods.iter().all(new), "{pods:?}");
-            assert_eq!(world.change(&after).total(), 0, "written twice");
-            assert_eq!(world.reopen().change(&after).total(), 0, "not written");
+pub(crate) fn register_tests() {
+    case("failed map update: a retry writes the missing entries").register(|| {
+        for family in FAMILIES {
+            let (mut node, _, after) = node_after_failed_update(&family);
+            node.set_services(&after);
+            let mut pods = send_on_all_flows(&mut node, &family, SYN);
+            let more_clients = FLOW_COUNT..2 * FLOW_COUNT;
+            pods.extend(more_clients.map(|n| {
+                node.send_and_get_backend(
+                    &family.tcp_to_vip(n, SYN).with_dst(family.second_frontend),
+                )
+            }));
+            let is_new_pod = |pod: &String| family.local_pods[1..].contains(&&pod[..]);
+            assert!(pods.iter().all(is_new_pod), "{pods:?}");
+            assert_eq!(
+                node.set_services(&after).total(),
+                0,
+                "a repeated update wrote again"
+            );
+            assert_eq!(
+                node.restart_agent().set_services(&after).total(),
+                0,
+                "the maps were incomplete"
+            );
         }
     });
-    case("a change that failed midway: taken back, it leaves nothing").holds(|| {
-        for side in SIDES {
-            let (mut world, before, _) = failed(&side);
-            world.change(&before);
-            let pods = all(&mut world, &side, SYN);
-            assert_eq!(pods, vec![side.pods[0]; usize::from(FLOWS)]);
-            assert_eq!(world.change(&before).total(), 0, "written twice");
-            // As the maps say it, and not who wrote them.
-            let mut world = world.reopen();
-            let image = world.datapath.live_image();
+    case("failed map update: a rollback leaves no partial entries behind").register(|| {
+        for family in FAMILIES {
+            let (mut node, before, _) = node_after_failed_update(&family);
+            node.set_services(&before);
+            let pods = send_on_all_flows(&mut node, &family, SYN);
+            assert_eq!(pods, vec![family.local_pods[0]; usize::from(FLOW_COUNT)]);
+            assert_eq!(
+                node.set_services(&before).total(),
+                0,
+                "a repeated update wrote again"
+            );
+            // Reopen the datapath, to check the real map contents rather than the writer's cached
+            // image.
+            let mut node = node.restart_agent();
+            let image = node.datapath.live_image();
             assert_eq!((image.backends.len(), image.frontends.len()), (1, 1));
-            assert_eq!(world.change(&before).total(), 0, "not taken back");
+            assert_eq!(
+                node.set_services(&before).total(),
+                0,
+                "the rollback was incomplete"
+            );
         }
     });
 }

@@ -1,4 +1,5 @@
-//! What the program remembers: turns, flows, and backends that come and go.
+//! Tests the datapath's state: round-robin counters, flow entries, and backends that are added or
+//! removed.
 
 use std::{collections::BTreeMap, thread, time::Duration};
 
@@ -7,135 +8,153 @@ use lb_model::Service;
 
 use crate::prelude::*;
 
-fn web(pods: &[&str]) -> Service {
-    service(&[WEB], pods)
+fn web_service(pods: &[&str]) -> Service {
+    rr_service(&[WEB_VIP], pods)
 }
 
-/// The pods that connections go to which begin now.
+/// Sends a SYN for each flow in `flows`, and returns the pod that each one reaches.
 #[track_caller]
-fn begin(world: &mut World, flows: std::ops::Range<u16>) -> Vec<String> {
-    flows.map(|n| world.pod(&V4.segment(n, SYN))).collect()
+fn open_connections(node: &mut TestNode, flows: std::ops::Range<u16>) -> Vec<String> {
+    flows
+        .map(|n| node.send_and_get_pod(&V4.tcp_to_vip(n, SYN)))
+        .collect()
 }
 
-/// A segment of a pod to flow 0's client.
-fn reply(pod: &str, flags: u8) -> Packet {
+/// Returns a segment from `pod` to the client of flow 0.
+fn reply_from_pod(pod: &str, flags: u8) -> Packet {
     tcp(pod, CLIENT, flags)
 }
 
-pub(crate) fn cases() {
-    case("round robin: exactly in turn, and weights interleave").holds(|| {
-        let order = begin(&mut World::new(&[web(&PODS)]), 0..10);
-        assert_eq!(order, [PODS, PODS].concat());
-        let [a, b, c] = V4.pods;
-        let mut heavy = web(&[a, b, c]);
-        for (endpoint, weight) in heavy.endpoints.values_mut().zip([5, 1, 1]) {
-            endpoint.weight = weight;
-        }
-        // The order that nginx documents for 5, 1, 1.
-        let order = begin(&mut World::new(&[heavy]), 0..7);
-        assert_eq!(order, [a, a, b, a, c, a, a]);
-    });
-    case("Maglev: a 5-tuple falls on the same pod at every node").holds(|| {
-        let by_maglev = Service {
+pub(crate) fn register_tests() {
+    case("round robin: backends are chosen in strict order, interleaved by weight").register(
+        || {
+            let order = open_connections(&mut TestNode::new(&[web_service(&PODS)]), 0..10);
+            assert_eq!(order, [PODS, PODS].concat());
+            let [a, b, c] = V4.local_pods;
+            let mut weighted = web_service(&[a, b, c]);
+            for (endpoint, weight) in weighted.endpoints.values_mut().zip([5, 1, 1]) {
+                endpoint.weight = weight;
+            }
+            // This is the order that nginx documents for the weights 5, 1, 1.
+            let order = open_connections(&mut TestNode::new(&[weighted]), 0..7);
+            assert_eq!(order, [a, a, b, a, c, a, a]);
+        },
+    );
+    case("Maglev: a 5-tuple maps to the same pod on every node").register(|| {
+        let hashed = Service {
             algorithm: Algorithm::Maglev,
-            ..web(&PODS)
+            ..web_service(&PODS)
         };
-        let mut first = World::new(std::slice::from_ref(&by_maglev));
-        // Another node, with another history, which has not seen how a connection began.
-        let other = service(&["192.168.56.12:80"], &PODS);
-        let mut second = World::new(std::slice::from_ref(&other));
-        second.change(&[other, by_maglev]);
+        let mut first = TestNode::new(std::slice::from_ref(&hashed));
+        // The second node has a different update history, and never sees the SYNs.
+        let other_service = rr_service(&["192.168.56.12:80"], &PODS);
+        let mut second = TestNode::new(std::slice::from_ref(&other_service));
+        second.set_services(&[other_service, hashed]);
         let mut counts = BTreeMap::<_, u32>::new();
         for n in 0..500 {
-            let pod = first.pod(&V4.segment(n, SYN));
-            assert_eq!(pod, second.pod(&V4.segment(n, ACK)), "flow {n}");
+            let pod = first.send_and_get_pod(&V4.tcp_to_vip(n, SYN));
+            assert_eq!(
+                pod,
+                second.send_and_get_pod(&V4.tcp_to_vip(n, ACK)),
+                "flow {n}"
+            );
             *counts.entry(pod).or_default() += 1;
         }
         assert_eq!(counts.len(), 5, "{counts:?}");
-        let even = counts.values().all(|n| (60..150).contains(n));
-        assert!(even, "{counts:?}");
+        let is_balanced = counts.values().all(|n| (60..150).contains(n));
+        assert!(is_balanced, "{counts:?}");
     });
-    case("a flow stays with its pod when pods come and go, until its own goes").holds(|| {
-        for algorithm in [Algorithm::RoundRobin, Algorithm::Maglev] {
-            let pods = |pods| Service {
-                algorithm,
-                ..web(pods)
-            };
-            let mut world = World::new(&[pods(&PODS[..3])]);
-            let before = begin(&mut world, 0..60);
-            world.change(&[pods(&PODS)]);
-            for (n, pod) in (0..).zip(&before) {
-                let now = world.pod(&V4.segment(n, ACK));
-                assert_eq!(now, *pod, "after two pods came");
-            }
-            world.change(&[pods(&PODS[1..])]);
-            for (n, pod) in (0..).zip(&before) {
-                let segment = V4.segment(n, ACK);
-                if pod == POD {
-                    world.send(Xdp, &segment, RefusedReset);
-                } else {
-                    assert_eq!(world.pod(&segment), *pod, "after another pod went");
+    case("a flow keeps its pod when other pods change, and is reset when its pod is removed")
+        .register(|| {
+            for algorithm in [Algorithm::RoundRobin, Algorithm::Maglev] {
+                let service_with = |pods| Service {
+                    algorithm,
+                    ..web_service(pods)
+                };
+                let mut node = TestNode::new(&[service_with(&PODS[..3])]);
+                let before = open_connections(&mut node, 0..60);
+                node.set_services(&[service_with(&PODS)]);
+                for (n, pod) in (0..).zip(&before) {
+                    let current = node.send_and_get_pod(&V4.tcp_to_vip(n, ACK));
+                    assert_eq!(current, *pod, "after two pods were added");
+                }
+                node.set_services(&[service_with(&PODS[1..])]);
+                for (n, pod) in (0..).zip(&before) {
+                    let segment = V4.tcp_to_vip(n, ACK);
+                    if pod == POD {
+                        node.assert_verdict(Xdp, &segment, RefusedReset);
+                    } else {
+                        assert_eq!(
+                            node.send_and_get_pod(&segment),
+                            *pod,
+                            "after another pod was removed"
+                        );
+                    }
                 }
             }
+        });
+    case("a draining pod keeps its flows and gets no new ones").register(|| {
+        let [a, b, _] = V4.local_pods;
+        let mut node = TestNode::new(&[web_service(&[a, b])]);
+        assert_eq!(open_connections(&mut node, 0..1), [a]);
+        node.set_services(&[web_service(&[&format!("{a}!"), b])]);
+        assert_eq!(node.send_and_get_pod(&V4.tcp_to_vip(0, ACK)), a);
+        assert_eq!(open_connections(&mut node, 1..5), [b; 4]);
+    });
+    case("an unhealthy pod keeps only its established TCP connections").register(|| {
+        let [a, b, _] = V4.local_pods;
+        let udp_web = format!("{WEB_VIP}/udp");
+        let services = |first: &str| [WEB_VIP, &udp_web].map(|vip| rr_service(&[vip], &[first, b]));
+        let mut node = TestNode::new(&services(a));
+        assert_eq!(open_connections(&mut node, 0..3), [a, b, a]);
+        let query = udp(CLIENT, WEB_VIP, b"query");
+        assert_eq!(node.send_and_get_pod(&query), a);
+        node.set_services(&services(&format!("{a}?")));
+        assert_eq!(node.send_and_get_pod(&V4.tcp_to_vip(0, ACK)), a);
+        // A retransmitted SYN moves to the healthy pod.
+        assert_eq!(node.send_and_get_pod(&V4.tcp_to_vip(2, SYN)), b);
+        assert_eq!(node.send_and_get_pod(&V4.tcp_to_vip(2, ACK)), b);
+        assert_eq!(node.send_and_get_pod(&query), b);
+        // When the pod is healthy again, the flows that moved stay on their new pod.
+        node.set_services(&services(a));
+        assert_eq!(node.send_and_get_pod(&V4.tcp_to_vip(0, ACK)), a);
+        assert_eq!(node.send_and_get_pod(&V4.tcp_to_vip(2, ACK)), b);
+    });
+    case("a pod that is removed and added again does not inherit its old flows").register(|| {
+        let mut node = TestNode::new(&[web_service(&[POD])]);
+        open_connections(&mut node, 0..1);
+        for wait_secs in [0, 3] {
+            node.set_services(&[web_service(&[])]);
+            // During the quarantine the pod gets a new backend index; afterwards it gets the old
+            // one again.
+            thread::sleep(Duration::from_secs(wait_secs));
+            node.set_services(&[web_service(&[POD])]);
+            node.assert_verdict(Xdp, &V4.tcp_to_vip(0, ACK), RefusedReset);
         }
     });
-    case("a draining pod keeps its flows and takes no new ones").holds(|| {
-        let [a, b, _] = V4.pods;
-        let mut world = World::new(&[web(&[a, b])]);
-        assert_eq!(begin(&mut world, 0..1), [a]);
-        world.change(&[web(&[&format!("{a}!"), b])]);
-        assert_eq!(world.pod(&V4.segment(0, ACK)), a);
-        assert_eq!(begin(&mut world, 1..5), [b; 4]);
+    case("a SYN on the tuple of a closed connection selects the next backend").register(|| {
+        let [a, b, c] = V4.local_pods;
+        let mut node = TestNode::new(&[web_service(&PODS)]);
+        assert_eq!(open_connections(&mut node, 0..1), [a]);
+        assert_eq!(
+            open_connections(&mut node, 0..1),
+            [a],
+            "a retransmitted SYN"
+        );
+        node.assert_reverse_nat(&reply_from_pod(a, SYN | ACK), WEB_VIP);
+        node.assert_dnat_to_pod(&V4.tcp_to_vip(0, ACK), a);
+        node.assert_reverse_nat(&reply_from_pod(a, FIN | ACK), WEB_VIP);
+        node.assert_dnat_to_pod(&V4.tcp_to_vip(0, FIN | ACK), a);
+        assert_eq!(open_connections(&mut node, 0..1), [b]);
+        node.assert_reverse_nat(&reply_from_pod(b, RST), WEB_VIP);
+        assert_eq!(open_connections(&mut node, 0..1), [c]);
     });
-    case("a pod that fails its check keeps established connections only").holds(|| {
-        let [a, b, _] = V4.pods;
-        let udp_web = format!("{WEB}/udp");
-        let services = |first: &str| [WEB, &udp_web].map(|vip| service(&[vip], &[first, b]));
-        let mut world = World::new(&services(a));
-        assert_eq!(begin(&mut world, 0..3), [a, b, a]);
-        let query = udp(CLIENT, WEB, b"query");
-        assert_eq!(world.pod(&query), a);
-        world.change(&services(&format!("{a}?")));
-        assert_eq!(world.pod(&V4.segment(0, ACK)), a);
-        // A SYN that nobody has answered, sent once more.
-        assert_eq!(world.pod(&V4.segment(2, SYN)), b);
-        assert_eq!(world.pod(&V4.segment(2, ACK)), b);
-        assert_eq!(world.pod(&query), b);
-        // Where it is sound again, whoever has gone elsewhere stays there.
-        world.change(&services(a));
-        assert_eq!(world.pod(&V4.segment(0, ACK)), a);
-        assert_eq!(world.pod(&V4.segment(2, ACK)), b);
-    });
-    case("a pod that comes back does not inherit the flows of its former life").holds(|| {
-        let mut world = World::new(&[web(&[POD])]);
-        begin(&mut world, 0..1);
-        for rest in [0, 3] {
-            world.change(&[web(&[])]);
-            // Within the rest a new index is taken, after it the old one again.
-            thread::sleep(Duration::from_secs(rest));
-            world.change(&[web(&[POD])]);
-            world.send(Xdp, &V4.segment(0, ACK), RefusedReset);
-        }
-    });
-    case("a SYN takes a new turn where the connection by its ports is closed").holds(|| {
-        let [a, b, c] = V4.pods;
-        let mut world = World::new(&[web(&PODS)]);
-        assert_eq!(begin(&mut world, 0..1), [a]);
-        assert_eq!(begin(&mut world, 0..1), [a], "a SYN sent again");
-        world.restores(&reply(a, SYN | ACK), WEB);
-        world.delivers(&V4.segment(0, ACK), a);
-        world.restores(&reply(a, FIN | ACK), WEB);
-        world.delivers(&V4.segment(0, FIN | ACK), a);
-        assert_eq!(begin(&mut world, 0..1), [b]);
-        world.restores(&reply(b, RST), WEB);
-        assert_eq!(begin(&mut world, 0..1), [c]);
-    });
-    case("the states of a connection, as `naru flows` shows them").holds(|| {
+    case("TCP flags drive the connection states that `naru flows` shows").register(|| {
         let [client, pod] = [true, false];
         let opened = [(client, SYN, "syn-sent"), (pod, SYN | ACK, "syn-received")];
-        for (what, segments) in [
+        for (description, segments) in [
             (
-                "it is closed by both",
+                "both sides close the connection",
                 vec![
                     (client, ACK, "established"),
                     (pod, FIN | ACK, "closing"),
@@ -143,11 +162,11 @@ pub(crate) fn cases() {
                 ],
             ),
             (
-                "an RST was forged: it goes on",
+                "the connection continues after a forged RST",
                 vec![(client, RST, "reset"), (client, ACK, "established")],
             ),
             (
-                "a SYN-ACK that is sent again after the client's FIN is the flow's",
+                "a SYN-ACK retransmitted after the client's FIN belongs to the flow",
                 vec![
                     (client, FIN | ACK, "closing"),
                     (pod, SYN | ACK, "closing"),
@@ -155,49 +174,51 @@ pub(crate) fn cases() {
                 ],
             ),
         ] {
-            println!("{what}");
-            let mut world = World::new(&[web(&[POD])]);
-            for (by_client, flags, state) in opened.into_iter().chain(segments) {
-                if by_client {
-                    world.delivers(&V4.segment(0, flags), POD);
+            println!("{description}");
+            let mut node = TestNode::new(&[web_service(&[POD])]);
+            for (is_from_client, flags, state) in opened.into_iter().chain(segments) {
+                if is_from_client {
+                    node.assert_dnat_to_pod(&V4.tcp_to_vip(0, flags), POD);
                 } else {
-                    world.restores(&reply(POD, flags), WEB);
+                    node.assert_reverse_nat(&reply_from_pod(POD, flags), WEB_VIP);
                 }
-                assert_eq!(world.state(CLIENT), state);
+                assert_eq!(node.flow_state(CLIENT), state);
             }
         }
     });
-    case("a direct connection by a port that a closed flow had is left alone").holds(|| {
-        let mut world = World::new(&[web(&[POD])]);
-        world.delivers(&V4.segment(0, SYN), POD);
-        world.restores(&reply(POD, SYN | ACK), WEB);
-        world.restores(&reply(POD, FIN | ACK), WEB);
-        world.delivers(&V4.segment(0, FIN | ACK), POD);
+    case("a pod IP connection that reuses a closed flow's port is not translated").register(|| {
+        let mut node = TestNode::new(&[web_service(&[POD])]);
+        node.assert_dnat_to_pod(&V4.tcp_to_vip(0, SYN), POD);
+        node.assert_reverse_nat(&reply_from_pod(POD, SYN | ACK), WEB_VIP);
+        node.assert_reverse_nat(&reply_from_pod(POD, FIN | ACK), WEB_VIP);
+        node.assert_dnat_to_pod(&V4.tcp_to_vip(0, FIN | ACK), POD);
         for flags in [SYN | ACK, ACK, FIN | ACK] {
-            world.untouched(TcEgress, &reply(POD, flags), NotOurs);
+            node.assert_unchanged(TcEgress, &reply_from_pod(POD, flags), NotOurs);
         }
-        // Until the client comes by the service again.
-        world.delivers(&V4.segment(0, SYN), POD);
-        world.restores(&reply(POD, SYN | ACK), WEB);
+        // Reverse NAT resumes when the client connects to the VIP again.
+        node.assert_dnat_to_pod(&V4.tcp_to_vip(0, SYN), POD);
+        node.assert_reverse_nat(&reply_from_pod(POD, SYN | ACK), WEB_VIP);
     });
-    case("counters of service and backend add up").holds(|| {
-        let mut world = World::new(&[web(&[POD])]);
-        world.delivers(&V4.segment(0, SYN), POD);
-        world.delivers(&V4.segment(0, ACK), POD);
-        world.restores(&reply(POD, SYN | ACK), WEB);
-        let stats = world.datapath.service_stats(0).unwrap();
+    case("service and backend counters match the packets and bytes sent").register(|| {
+        let mut node = TestNode::new(&[web_service(&[POD])]);
+        node.assert_dnat_to_pod(&V4.tcp_to_vip(0, SYN), POD);
+        node.assert_dnat_to_pod(&V4.tcp_to_vip(0, ACK), POD);
+        node.assert_reverse_nat(&reply_from_pod(POD, SYN | ACK), WEB_VIP);
+        let stats = node.datapath.service_stats(0).unwrap();
         let packets = (stats.flows, stats.packets_in, stats.packets_out);
         assert_eq!(packets, (1, 2, 1));
         assert_eq!((stats.bytes_in, stats.bytes_out), (2 * 54, 54));
-        assert_eq!(world.datapath.backend_stats(1).unwrap(), stats);
+        assert_eq!(node.datapath.backend_stats(1).unwrap(), stats);
     });
-    case("a service that is gone is gone, and its index starts from zero").holds(|| {
-        let mut world = World::new(&[web(&PODS)]);
-        begin(&mut world, 0..1);
-        world.change(&[]);
-        world.untouched(Xdp, &V4.segment(0, ACK), NotOurs);
-        thread::sleep(Duration::from_secs(3));
-        world.change(&[service(&["192.168.56.12:80"], &PODS)]);
-        assert_eq!(world.datapath.service_stats(0).unwrap().flows, 0);
-    });
+    case("a deleted service stops forwarding, and its reused index has zeroed counters").register(
+        || {
+            let mut node = TestNode::new(&[web_service(&PODS)]);
+            open_connections(&mut node, 0..1);
+            node.set_services(&[]);
+            node.assert_unchanged(Xdp, &V4.tcp_to_vip(0, ACK), NotOurs);
+            thread::sleep(Duration::from_secs(3));
+            node.set_services(&[rr_service(&["192.168.56.12:80"], &PODS)]);
+            assert_eq!(node.datapath.service_stats(0).unwrap().flows, 0);
+        },
+    );
 }

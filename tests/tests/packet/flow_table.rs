@@ -1,4 +1,4 @@
-//! The tables of flows: when they are full, and on several CPUs.
+//! Tests the flow tables when they are full, after an agent crash, and under concurrent access.
 
 use std::{
     collections::BTreeSet,
@@ -11,121 +11,146 @@ use std::{
 
 use aya::maps::Array;
 use lb_common::{
-    Bucket, Cell, Reply, ReplyBucket,
-    flow_table::{Layout, WAYS, buckets},
+    FlowBucket, RawEntry, ReplyBucket, ReplyData,
+    flow_table::{BucketLayout, WAYS, flow_bucket_count},
 };
-use lb_node::datapath::Records;
+use lb_node::datapath::FlowTables;
 use nix::{
     sched::{CpuSet, sched_setaffinity},
     unistd::Pid,
 };
 
-use crate::{clear_maps::bpf, prelude::*};
+use crate::{clear_maps::bpf_syscall, prelude::*};
 
-/// Flows that the tables of these cases are to hold.
-const FEW: u32 = 200;
-/// Words of their buckets.
-const FLOWS: usize = Bucket::WORDS;
-const REPLIES: usize = ReplyBucket::WORDS;
-/// Cells that they have for that.
-const CELLS: usize = (buckets(FEW) * WAYS) as usize;
+/// The `max_flows` setting of these tests, small enough to fill the tables quickly.
+const MAX_FLOWS: u32 = 200;
+/// Size of a `FLOWS` bucket in 64-bit words.
+const FLOW_BUCKET_WORDS: usize = FlowBucket::WORDS;
+const REPLY_BUCKET_WORDS: usize = ReplyBucket::WORDS;
+/// Number of entries that the `FLOWS` table has when it is sized for `MAX_FLOWS`.
+const TABLE_CAPACITY: usize = (flow_bucket_count(MAX_FLOWS) * WAYS) as usize;
 
-/// A world with few cells, whose backends take turns.
-fn few(backends: &[&str]) -> World {
-    World::small(&[service(&[WEB], backends)], FEW)
+/// Returns a node with small flow tables and one round-robin service.
+fn node_with_small_tables(backends: &[&str]) -> TestNode {
+    TestNode::with_max_flows(&[rr_service(&[WEB_VIP], backends)], MAX_FLOWS)
 }
 
-/// The SYN of another client than those of [`Side::client`].
-fn syn(n: u32) -> Packet {
+/// Returns the SYN of flood client `n`, whose address differs from that of [`FamilyAddrs::client`].
+fn flood_syn(n: u32) -> Packet {
     let client = format!("192.168.56.{}:{}", 2 + n % 7, 1_024 + n);
-    tcp(&client, WEB, SYN)
+    tcp(&client, WEB_VIP, SYN)
 }
 
-pub(crate) fn cases() {
-    case("cells: connections that work stay, whatever comes, here and by nat").holds(|| {
-        works_through_a_flood(POD, ForwardLocal, TcEgress);
-        works_through_a_flood(REMOTE, ForwardNat, Xdp);
+pub(crate) fn register_tests() {
+    case("flow table cells: established local and NAT flows survive a SYN flood").register(|| {
+        assert_flows_survive_syn_flood(POD, ForwardLocal, TcEgress);
+        assert_flows_survive_syn_flood(REMOTE, ForwardNat, Xdp);
     });
-    case("cells: two CPUs and a sweep at once lose no cell and double no flow").holds(two_cpus);
-    case("cells: those that a killed agent had locked are freed by the next agent").holds(|| {
-        let mut world = few(&[POD]);
+    case("flow table cells: two CPUs racing with a sweep leak no entry and duplicate no flow")
+        .register(race_two_cpus_against_sweep);
+    case("flow table cells: entries locked by a killed agent are freed by sweeps").register(|| {
+        let mut node = node_with_small_tables(&[POD]);
         let clients = 0..40;
         clients
             .clone()
-            .for_each(|n| drop(world.pod(&V4.segment(n, SYN))));
-        assert_eq!(world.recorded(), (40, 40));
-        // One dies while it removes a flow, and one while it removes what leads there.
-        hold::<FLOWS>(&world, "FLOWS", 0, Cell::BUSY);
-        hold::<REPLIES>(&world, "REPLIES", ReplyBucket::SECOND, Reply::GIVEN_UP);
-        let mut sweeper = world.datapath.sweeper().unwrap();
-        // Seen, freed, and what led to the flow with it.
+            .for_each(|n| drop(node.send_and_get_pod(&V4.tcp_to_vip(n, SYN))));
+        assert_eq!(node.flow_and_reply_counts(), (40, 40));
+        // Simulate agents that were killed while removing a flow entry and a reply entry.
+        lock_first_entry::<FLOW_BUCKET_WORDS>(&node, "FLOWS", 0, RawEntry::BUSY);
+        lock_first_entry::<REPLY_BUCKET_WORDS>(
+            &node,
+            "REPLIES",
+            ReplyBucket::WORD1_OFFSET,
+            ReplyData::RELEASED,
+        );
+        let mut sweeper = node.datapath.create_sweeper().unwrap();
+        // The sweeps detect the locked entries, free them, and then remove the orphaned reply
+        // entry.
         for _ in 0..3 {
             sweeper.sweep().unwrap();
         }
-        assert_eq!(in_hand::<Bucket, FLOWS>(&world, "FLOWS"), 0);
-        assert_eq!(in_hand::<ReplyBucket, REPLIES>(&world, "REPLIES"), 0);
-        assert_eq!(world.datapath.records().iter().count(), 39);
-        // Their clients come back, and are served.
-        clients.for_each(|n| drop(world.pod(&V4.segment(n, SYN))));
-        assert_eq!(world.datapath.records().iter().count(), 40);
+        assert_eq!(
+            count_locked_entries::<FlowBucket, FLOW_BUCKET_WORDS>(&node, "FLOWS"),
+            0
+        );
+        assert_eq!(
+            count_locked_entries::<ReplyBucket, REPLY_BUCKET_WORDS>(&node, "REPLIES"),
+            0
+        );
+        assert_eq!(node.datapath.open_flow_tables().iter().count(), 39);
+        // The affected clients can connect again.
+        clients.for_each(|n| drop(node.send_and_get_pod(&V4.tcp_to_vip(n, SYN))));
+        assert_eq!(node.datapath.open_flow_tables().iter().count(), 40);
     });
-    case("cells: tables that were half made are made again, in the new size").holds(|| {
-        let mut world = few(&[POD]).reopen_after(|maps, options| {
-            // What a start leaves behind that is killed, or finds no memory, between two maps.
+    case("flow table cells: partly created tables are recreated at the new size").register(|| {
+        let mut node = node_with_small_tables(&[POD]).restart_agent_after(|maps, options| {
+            // Simulate an agent that was killed, or ran out of memory, between creating two maps.
             fs::remove_file(maps.join("FLOWS")).unwrap();
-            options.max_flows = 10 * FEW;
+            options.max_flows = 10 * MAX_FLOWS;
         });
-        world.change(&[service(&[WEB], &[POD])]);
-        (0..10 * FEW).for_each(|n| drop(world.run(&syn(n))));
-        let all = (10 * FEW) as usize;
-        assert_eq!(world.recorded(), (all, all));
+        node.set_services(&[rr_service(&[WEB_VIP], &[POD])]);
+        (0..10 * MAX_FLOWS).for_each(|n| drop(node.run_xdp_unchecked(&flood_syn(n))));
+        let expected = (10 * MAX_FLOWS) as usize;
+        assert_eq!(node.flow_and_reply_counts(), (expected, expected));
     });
 }
 
-fn works_through_a_flood(backend: &str, verdict: Verdict, back: Hook) {
-    let mut world = few(&[backend]);
-    let ingress = world.ingress;
-    let seen = |world: &mut World, n, flags| world.forwarded(&V4.segment(n, flags), verdict).0;
-    let answer = |world: &mut World, to: &str| {
-        let answer = tcp(backend, to, SYN | ACK).bytes();
-        let made = world.datapath.test_run(back, &answer, ingress).unwrap();
-        made.bytes != answer
+fn assert_flows_survive_syn_flood(backend: &str, verdict: Verdict, reply_hook: Hook) {
+    let mut node = node_with_small_tables(&[backend]);
+    let ingress = node.ingress_ifindex;
+    let send_segment = |node: &mut TestNode, n, flags| {
+        node.send_and_get_addrs(&V4.tcp_to_vip(n, flags), verdict).0
     };
-    let began: Vec<_> = (0..60).map(|n| seen(&mut world, n, SYN)).collect();
-    for (n, from) in (0..).zip(&began) {
-        assert!(answer(&mut world, from), "of an unknown flow");
-        assert_eq!(seen(&mut world, n, ACK), *from);
+    let is_reply_translated = |node: &mut TestNode, to: &str| {
+        let reply = tcp(backend, to, SYN | ACK).to_bytes();
+        let output = node.datapath.test_run(reply_hook, &reply, ingress).unwrap();
+        output.bytes != reply
+    };
+    let sources: Vec<_> = (0..60).map(|n| send_segment(&mut node, n, SYN)).collect();
+    for (n, source) in (0..).zip(&sources) {
+        assert!(
+            is_reply_translated(&mut node, source),
+            "the reply matched no flow"
+        );
+        assert_eq!(send_segment(&mut node, n, ACK), *source);
     }
     let mut refused = 0;
-    for syn in (0..3_000).map(syn) {
-        let made = world.run(&syn);
-        if made == syn.bytes() {
-            // It found no room for its replies, which is one in hundreds of thousands.
+    for syn in (0..3_000).map(flood_syn) {
+        let output = node.run_xdp_unchecked(&syn);
+        if output == syn.to_bytes() {
+            // The reply table had no room for this flow, which happens once in several hundred
+            // thousand flows.
             refused += 1;
             continue;
         }
-        // The backend answers everybody, and hears no more of them. (By nat the answer is left to
-        // TC: nobody knows their link addresses.)
-        answer(&mut world, &endpoints(&made).0);
+        // The backend answers every SYN, but the handshake is never completed. (In NAT mode XDP
+        // leaves the reply to TC, because the client's MAC address is unresolved.)
+        is_reply_translated(&mut node, &src_and_dst(&output).0);
     }
     assert!(refused < 3, "{refused} refused");
-    let (flows, replies) = world.recorded();
-    assert!(flows > CELLS * 9 / 10 && flows <= CELLS, "{flows} flows");
+    let (flows, replies) = node.flow_and_reply_counts();
+    assert!(
+        flows > TABLE_CAPACITY * 9 / 10 && flows <= TABLE_CAPACITY,
+        "{flows} flows"
+    );
     assert_eq!(flows, replies);
-    assert_eq!(world.datapath.records().remove_stray(), 0);
-    for (n, from) in (0..).zip(&began) {
-        assert_eq!(seen(&mut world, n, ACK), *from, "connection {n}");
+    assert_eq!(
+        node.datapath.open_flow_tables().remove_orphaned_replies(),
+        0
+    );
+    for (n, source) in (0..).zip(&sources) {
+        assert_eq!(send_segment(&mut node, n, ACK), *source, "connection {n}");
     }
 }
 
-fn two_cpus() {
-    let mut world = few(&[REMOTE, POD]);
-    let fd = world.datapath.descriptor(Xdp).unwrap();
-    let ingress = world.ingress;
-    let records = world.datapath.records();
-    let over = AtomicBool::new(false);
-    let (sent, restored) = (AtomicU32::new(0), AtomicU32::new(0));
-    // Both send the same at once, of more clients than there is room for.
+fn race_two_cpus_against_sweep() {
+    let mut node = node_with_small_tables(&[REMOTE, POD]);
+    let fd = node.datapath.program_fd(Xdp).unwrap();
+    let ingress = node.ingress_ifindex;
+    let records = node.datapath.open_flow_tables();
+    let done = AtomicBool::new(false);
+    let (sent, translated_replies) = (AtomicU32::new(0), AtomicU32::new(0));
+    // Both CPUs send the same packets in lockstep, from more clients than the table can hold.
     let send = |cpu: usize| {
         let mut set = CpuSet::new();
         set.set(cpu % aya::util::nr_cpus().unwrap()).unwrap();
@@ -137,18 +162,18 @@ fn two_cpus() {
             }
             let port = 1_024 + n.wrapping_mul(2_654_435_761) % 600;
             let flags = if n % 3 == 0 { ACK } else { SYN };
-            let segment = tcp(&format!("192.168.56.1:{port}"), WEB, flags);
-            let (from, to) = endpoints(&run(&fd, &segment, ingress));
+            let segment = tcp(&format!("192.168.56.1:{port}"), WEB_VIP, flags);
+            let (source, to) = src_and_dst(&run_xdp_on_this_cpu(&fd, &segment, ingress));
             if to == REMOTE {
-                // Its backend answers while others come, go and take its place.
-                let answer = tcp(REMOTE, &from, ACK);
-                let made = run(&fd, &answer, ingress);
-                if made != answer.bytes() {
-                    let (from, to) = endpoints(&made);
-                    assert_eq!(from, WEB);
+                // The backend replies while other flows are being inserted, removed and evicted.
+                let reply = tcp(REMOTE, &source, ACK);
+                let output = run_xdp_on_this_cpu(&fd, &reply, ingress);
+                if output != reply.to_bytes() {
+                    let (source, to) = src_and_dst(&output);
+                    assert_eq!(source, WEB_VIP);
                     assert!(to.starts_with("192.168.56.1:"), "{to}");
-                    assert!((1_024..1_624).contains(&addr(&to).port()), "{to}");
-                    restored.fetch_add(1, Ordering::Relaxed);
+                    assert!((1_024..1_624).contains(&parse_addr(&to).port()), "{to}");
+                    translated_replies.fetch_add(1, Ordering::Relaxed);
                 }
             }
         }
@@ -156,11 +181,11 @@ fn two_cpus() {
     thread::scope(|scope| {
         let sweeper = scope.spawn(|| {
             let mut removed = 0;
-            while !over.load(Ordering::Relaxed) {
-                let some = records.iter().step_by(17);
-                removed += some.filter(|record| records.remove(record)).count();
-                removed += records.remove_stray();
-                // The senders have two CPUs to themselves, mostly.
+            while !done.load(Ordering::Relaxed) {
+                let sample = records.iter().step_by(17);
+                removed += sample.filter(|record| records.remove(record)).count();
+                removed += records.remove_orphaned_replies();
+                // Sleep so that the senders have their two CPUs to themselves most of the time.
                 thread::sleep(Duration::from_millis(1));
             }
             removed
@@ -169,96 +194,114 @@ fn two_cpus() {
         for sender in senders {
             sender.join().unwrap();
         }
-        over.store(true, Ordering::Relaxed);
-        assert!(sweeper.join().unwrap() > 100, "the sweep was in time");
+        done.store(true, Ordering::Relaxed);
+        assert!(
+            sweeper.join().unwrap() > 100,
+            "the sweep did not overlap with the senders"
+        );
     });
-    let restored = restored.into_inner();
-    assert!(restored > 250, "{restored} answers came to a client");
-    check(&records);
-    // Whatever is left to its owner is in nobody's way: all of it can be had.
-    (0..5_000).for_each(|n| drop(run(&fd, &syn(n), ingress)));
-    check(&records);
-    assert_eq!(records.iter().count(), CELLS, "cells that are lost");
+    let translated_replies = translated_replies.into_inner();
+    assert!(
+        translated_replies > 250,
+        "{translated_replies} replies reached a client"
+    );
+    assert_tables_consistent(&records);
+    // No entry may have stayed locked: new flows must be able to fill the whole table.
+    (0..5_000).for_each(|n| drop(run_xdp_on_this_cpu(&fd, &flood_syn(n), ingress)));
+    assert_tables_consistent(&records);
+    assert_eq!(
+        records.iter().count(),
+        TABLE_CAPACITY,
+        "entries have leaked"
+    );
 }
 
-/// Writes a word of the first bucket whose first cell is taken.
-fn hold<const WORDS: usize>(world: &World, map: &str, word: usize, new: u64) {
-    let mut table: Array<_, [u64; WORDS]> = world.datapath.map(map);
+/// Simulates a locked entry: overwrites one word in the first bucket of `map` whose first entry is
+/// occupied.
+fn lock_first_entry<const WORDS: usize>(node: &TestNode, map: &str, word_index: usize, value: u64) {
+    let mut table: Array<_, [u64; WORDS]> = node.datapath.open_map(map);
     let (index, mut bucket) = (0..table.len())
         .map(|index| (index, table.get(&index, 0).unwrap()))
-        .find(|(_, bucket)| bucket[0] & Cell::TAKEN != 0)
-        .expect("a flow in the first cell of some bucket");
-    bucket[word] = new;
+        .find(|(_, bucket)| bucket[0] & RawEntry::OCCUPIED != 0)
+        .expect("a flow in the first entry of some bucket");
+    bucket[word_index] = value;
     table.set(index, bucket, 0).unwrap();
 }
 
-/// How many cells are somebody's who has them in hand.
-fn in_hand<B: Layout, const WORDS: usize>(world: &World, map: &str) -> usize {
-    let buckets: Array<_, [u64; WORDS]> = world.datapath.map(map);
-    let cells = buckets.iter().map(Result::unwrap).flat_map(|bucket| {
-        let first = move |way| bucket[way * B::FIRST_STEP];
-        let second = move |way| bucket[B::SECOND + way * B::SECOND_STEP];
+/// Returns the number of entries in `map` that are locked for insertion or removal.
+fn count_locked_entries<B: BucketLayout, const WORDS: usize>(node: &TestNode, map: &str) -> usize {
+    let buckets: Array<_, [u64; WORDS]> = node.datapath.open_map(map);
+    let entries = buckets.iter().map(Result::unwrap).flat_map(|bucket| {
+        let first = move |way| bucket[way * B::WORD0_STRIDE];
+        let second = move |way| bucket[B::WORD1_OFFSET + way * B::WORD1_STRIDE];
         (0..WAYS as usize).map(move |way| (first(way), second(way)))
     });
-    let in_hand = |(first, second): &(u64, u64)| {
-        *first == Cell::BUSY || *first != Cell::FREE && *second == Reply::GIVEN_UP
+    let is_locked = |(first, second): &(u64, u64)| {
+        *first == RawEntry::BUSY || *first != RawEntry::FREE && *second == ReplyData::RELEASED
     };
-    cells.filter(in_hand).count()
+    entries.filter(is_locked).count()
 }
 
-/// That no two flows are one, nor are their replies, and that nothing leads nowhere.
+/// Asserts that no flow tuple or reply tuple is stored twice, and that no reply entry is orphaned.
 #[track_caller]
-fn check(records: &Records) {
-    let all: Vec<_> = records.iter().collect();
-    let flows: BTreeSet<_> = all.iter().map(|record| record.tuple).collect();
-    assert_eq!(flows.len(), all.len(), "flows that are there twice");
-    let replies: BTreeSet<_> = all.iter().filter_map(|record| record.reply).collect();
+fn assert_tables_consistent(records: &FlowTables) {
+    let entries: Vec<_> = records.iter().collect();
+    let flows: BTreeSet<_> = entries.iter().map(|record| record.tuple).collect();
+    assert_eq!(flows.len(), entries.len(), "duplicate flow entries");
+    let replies: BTreeSet<_> = entries
+        .iter()
+        .filter_map(|record| record.reply_tuple)
+        .collect();
     assert_eq!(
         replies.len(),
-        all.len(),
-        "replies that lead to one of two flows"
+        entries.len(),
+        "flows that share a reply tuple"
     );
-    assert_eq!(records.remove_stray(), 0, "replies that lead nowhere");
+    assert_eq!(
+        records.remove_orphaned_replies(),
+        0,
+        "orphaned reply entries"
+    );
 }
 
-/// `union bpf_attr` for a run of a program.
+/// The layout of `union bpf_attr` for BPF_PROG_TEST_RUN.
 #[repr(C)]
 #[derive(Default)]
-struct Run {
-    program: u32,
-    action: u32,
-    len_in: u32,
-    len_out: u32,
+struct TestRunAttr {
+    prog_fd: u32,
+    retval: u32,
+    data_size_in: u32,
+    data_size_out: u32,
     data_in: u64,
     data_out: u64,
     repeat: u32,
     duration: u32,
-    context_len_in: u32,
-    context_len_out: u32,
-    context_in: u64,
-    context_out: u64,
-    more: [u32; 4],
+    ctx_size_in: u32,
+    ctx_size_out: u32,
+    ctx_in: u64,
+    ctx_out: u64,
+    unused_fields: [u32; 4],
 }
 
-/// Runs an XDP program on a packet that comes in by an interface, on this thread's CPU; gives what
-/// it made of it.
-fn run(program: &impl AsFd, packet: &Packet, ingress: u32) -> Vec<u8> {
-    const TEST_RUN: i64 = 10;
-    let frame = packet.bytes();
-    // `struct xdp_md`.
+/// Runs an XDP program on this thread's CPU, with a packet from the interface `ingress`. Returns
+/// the output frame.
+fn run_xdp_on_this_cpu(program: &impl AsFd, packet: &Packet, ingress: u32) -> Vec<u8> {
+    const BPF_PROG_TEST_RUN: i64 = 10;
+    let frame = packet.to_bytes();
+    // The context has the layout of `struct xdp_md`.
     let context = [0, frame.len() as u32, 0, ingress, 0, 0];
     let mut out = vec![0_u8; frame.len() + 256];
-    let mut attributes = Run {
-        program: program.as_fd().as_raw_fd().cast_unsigned(),
-        len_in: frame.len() as u32,
-        len_out: out.len() as u32,
+    let mut attributes = TestRunAttr {
+        prog_fd: program.as_fd().as_raw_fd().cast_unsigned(),
+        data_size_in: frame.len() as u32,
+        data_size_out: out.len() as u32,
         data_in: frame.as_ptr() as u64,
         data_out: out.as_mut_ptr() as u64,
-        context_len_in: size_of_val(&context) as u32,
-        context_in: context.as_ptr() as u64,
-        ..Run::default()
+        ctx_size_in: size_of_val(&context) as u32,
+        ctx_in: context.as_ptr() as u64,
+        ..TestRunAttr::default()
     };
-    bpf(TEST_RUN, &mut attributes).unwrap();
-    out.truncate(attributes.len_out as usize);
+    bpf_syscall(BPF_PROG_TEST_RUN, &mut attributes).unwrap();
+    out.truncate(attributes.data_size_out as usize);
     out
 }

@@ -1,142 +1,188 @@
-//! Packets that are rewritten and go on: towards a backend, and back to the client.
+//! Tests the rewriting and forwarding of packets to a backend, and of replies to the client.
 
 use crate::{
-    common::node::{find, neighbour_mac},
+    common::node::{find_device, neighbour_mac},
     prelude::*,
 };
 
-pub(crate) fn cases() {
-    case("to a pod here and back one address changes, by XDP as by TC").holds(|| {
-        for (side, hook) in SIDES
-            .iter()
-            .flat_map(|side| [(side, Xdp), (side, TcIngress)])
-        {
-            let (vip, pod, client) = (side.vip, side.pods[0], &side.client(0)[..]);
-            let mut world = side.world(&[pod]);
-            for request in [
-                tcp(client, vip, SYN),
-                tcp(client, vip, ACK).payload(b"GET /").tagged(&[10]),
-                tcp(client, vip, ACK).tagged(&[10, 20]),
-                tcp(client, vip, ACK | PSH)
-                    .payload(b"GET / HTTP/1.1")
-                    .extended(),
-                udp(client, vip, b"query"),
-                udp(client, vip, b"even").extended(),
-            ] {
-                world.expect(hook, &request, ForwardLocal, &request.clone().to(pod));
-            }
-            for reply in [
-                tcp(pod, client, SYN | ACK),
-                tcp(pod, client, ACK).payload(b"200 OK"),
-                tcp(pod, client, ACK).tagged(&[10, 20]),
-                udp(pod, client, b"answer"),
-            ] {
-                world.restores(&reply.link(NODE_MAC, CLIENT_MAC), vip);
-            }
-        }
-    });
-    case("UDP without a checksum stays without, and one of 0 is sent as 0xffff").holds(|| {
-        let mut world = V4.world(&[POD]);
-        let without = udp(CLIENT, WEB, b"query").without_checksum();
-        for hook in [Xdp, TcIngress] {
-            world.expect(hook, &without, ForwardLocal, &without.clone().to(POD));
-        }
-        // The sum of all the rest as payload makes the whole of it 0.
-        let rest = &udp(CLIENT, POD, &[0, 0]).bytes()[40..42];
-        let query = udp(CLIENT, WEB, rest);
-        assert_eq!(query.clone().to(POD).bytes()[40..42], [0xff, 0xff]);
-        world.delivers(&query, POD);
-    });
-    case("IP options stay where they are").holds(|| {
-        let mut world = V4.world(&[POD]);
-        for words in [1, 5, 10] {
-            // No-operation options (RFC 791).
-            world.delivers(&V4.segment(0, SYN).options(&vec![1; words * 4]), POD);
-        }
-    });
-    case("nat: both ends rewritten, TTL down, out by the way it came, and back").holds(|| {
-        for side in SIDES {
-            let (vip, remote, client) = (side.vip, side.remote, &side.client(0)[..]);
-            let mut world = side.world(&[remote]);
-            for (request, next, reply) in [
-                (
+pub(crate) fn register_tests() {
+    case("local pod: XDP and TC rewrite only the destination, and replies only the source")
+        .register(|| {
+            for (family, hook) in FAMILIES
+                .iter()
+                .flat_map(|family| [(family, Xdp), (family, TcIngress)])
+            {
+                let (vip, pod, client) =
+                    (family.vip, family.local_pods[0], &family.client_addr(0)[..]);
+                let mut node = family.round_robin_node(&[pod]);
+                for request in [
                     tcp(client, vip, SYN),
-                    tcp(client, vip, ACK).payload(b"GET /"),
-                    tcp(remote, client, SYN | ACK),
-                ),
-                (
+                    tcp(client, vip, ACK)
+                        .with_payload(b"GET /")
+                        .with_vlan_tags(&[10]),
+                    tcp(client, vip, ACK).with_vlan_tags(&[10, 20]),
+                    tcp(client, vip, ACK | PSH)
+                        .with_payload(b"GET / HTTP/1.1")
+                        .with_extension_headers(),
                     udp(client, vip, b"query"),
-                    udp(client, vip, b"another"),
-                    udp(remote, client, b"answer"),
-                ),
-            ] {
-                let source = world.goes_by_nat(Xdp, &request, remote);
-                let (own, port) = source.rsplit_once(':').unwrap();
-                assert_eq!(own, side.own);
-                assert!((1_024..=65_535).contains(&port.parse().unwrap()), "{port}");
-                let again = world.goes_by_nat(Xdp, &next, remote);
-                assert_eq!(again, source, "a flow keeps its port");
-                world.answers(reply.to(&source), vip, client);
-                let stranger = tcp(&remote.replace(":3000", ":3001"), &source, ACK);
-                world.untouched(Xdp, &stranger, NotOurs);
+                    udp(client, vip, b"even").with_extension_headers(),
+                ] {
+                    node.assert_output(
+                        hook,
+                        &request,
+                        ForwardLocal,
+                        &request.clone().with_dst(pod),
+                    );
+                }
+                for reply in [
+                    tcp(pod, client, SYN | ACK),
+                    tcp(pod, client, ACK).with_payload(b"200 OK"),
+                    tcp(pod, client, ACK).with_vlan_tags(&[10, 20]),
+                    udp(pod, client, b"answer"),
+                ] {
+                    node.assert_reverse_nat(&reply.with_macs(NODE_MAC, CLIENT_MAC), vip);
+                }
             }
+        });
+    case("UDP: an absent checksum stays absent, and a computed 0 is sent as 0xffff").register(
+        || {
+            let mut node = V4.round_robin_node(&[POD]);
+            let no_checksum = udp(CLIENT, WEB_VIP, b"query").without_checksum();
+            for hook in [Xdp, TcIngress] {
+                node.assert_output(
+                    hook,
+                    &no_checksum,
+                    ForwardLocal,
+                    &no_checksum.clone().with_dst(POD),
+                );
+            }
+            // Using the packet's own checksum as its payload makes the computed checksum 0.
+            let payload = &udp(CLIENT, POD, &[0, 0]).to_bytes()[40..42];
+            let query = udp(CLIENT, WEB_VIP, payload);
+            assert_eq!(query.clone().with_dst(POD).to_bytes()[40..42], [0xff, 0xff]);
+            node.assert_dnat_to_pod(&query, POD);
+        },
+    );
+    case("IPv4 options are preserved when a packet is rewritten").register(|| {
+        let mut node = V4.round_robin_node(&[POD]);
+        for words in [1, 5, 10] {
+            // The options are all No Operation (RFC 791).
+            node.assert_dnat_to_pod(
+                &V4.tcp_to_vip(0, SYN).with_ipv4_options(&vec![1; words * 4]),
+                POD,
+            );
         }
     });
-    case("nat: TC sends where XDP cannot (VLAN, new neighbour, no native XDP)").holds(|| {
-        for (backend, tags) in [
-            (REMOTE, &[10][..]),
-            ("192.168.56.103:3000", &[]),
-            ("10.6.0.9:80", &[]),
-        ] {
-            let mut world = V4.world(&[backend]);
-            let packet = V4.segment(0, SYN).tagged(tags);
-            world.untouched(Xdp, &packet, LeftToTc);
-            world.goes_by_nat(TcIngress, &packet, backend);
-            assert_eq!(world.recorded().0, 1, "both hooks saw one flow");
-        }
+    case("NAT: both addresses are rewritten and the TTL decremented, in both directions").register(
+        || {
+            for family in FAMILIES {
+                let (vip, remote, client) = (
+                    family.vip,
+                    family.remote_backend,
+                    &family.client_addr(0)[..],
+                );
+                let mut node = family.round_robin_node(&[remote]);
+                for (request, next, reply) in [
+                    (
+                        tcp(client, vip, SYN),
+                        tcp(client, vip, ACK).with_payload(b"GET /"),
+                        tcp(remote, client, SYN | ACK),
+                    ),
+                    (
+                        udp(client, vip, b"query"),
+                        udp(client, vip, b"another"),
+                        udp(remote, client, b"answer"),
+                    ),
+                ] {
+                    let source = node.assert_nat_forward(Xdp, &request, remote);
+                    let (source_ip, port) = source.rsplit_once(':').unwrap();
+                    assert_eq!(source_ip, family.node_ip);
+                    assert!((1_024..=65_535).contains(&port.parse().unwrap()), "{port}");
+                    let again = node.assert_nat_forward(Xdp, &next, remote);
+                    assert_eq!(again, source, "a flow keeps its port");
+                    node.assert_nat_reply(reply.with_dst(&source), vip, client);
+                    let from_other_port = tcp(&remote.replace(":3000", ":3001"), &source, ACK);
+                    node.assert_unchanged(Xdp, &from_other_port, NotOurs);
+                }
+            }
+        },
+    );
+    case("NAT: TC forwards what XDP cannot (VLAN, unresolved neighbour, no native XDP)").register(
+        || {
+            for (backend, tags) in [
+                (REMOTE, &[10][..]),
+                ("192.168.56.103:3000", &[]),
+                ("10.6.0.9:80", &[]),
+            ] {
+                let mut node = V4.round_robin_node(&[backend]);
+                let packet = V4.tcp_to_vip(0, SYN).with_vlan_tags(tags);
+                node.assert_unchanged(Xdp, &packet, LeftToTc);
+                node.assert_nat_forward(TcIngress, &packet, backend);
+                assert_eq!(
+                    node.flow_and_reply_counts().0,
+                    1,
+                    "both hooks use the same flow entry"
+                );
+            }
+        },
+    );
+    case("NAT: XDP redirects to a backend behind another interface with native XDP").register(
+        || {
+            let (backend, east) = ("10.7.0.9:80", find_device("east"));
+            let packet = V4.tcp_to_vip(0, SYN);
+            let out = V4.round_robin_node(&[backend]).assert_verdict_and_action(
+                Xdp,
+                &packet,
+                ForwardNat,
+                HookAction::Redirect,
+            );
+            let (source, _) = src_and_dst(&out);
+            assert!(
+                source.starts_with("the source must be the egress interface's address"),
+                "the egress's own address"
+            );
+            let expected = packet.with_src(&source).with_dst(backend).with_ttl(63);
+            let expected = expected.with_macs(east.mac, neighbour_mac(east, 9));
+            assert_eq!(out, expected.to_bytes());
+        },
+    );
+    case("packets that arrive on an unattached interface are not load-balanced").register(|| {
+        let mut node = V4.round_robin_node(&[REMOTE]);
+        node.ingress_ifindex = ifindex_of("pods");
+        node.assert_unchanged(Xdp, &tcp("10.244.1.9:5000", WEB_VIP, SYN), OtherHost);
     });
-    case("nat to a backend behind another interface with native XDP is redirected").holds(|| {
-        let (backend, east) = ("10.7.0.9:80", find("east"));
-        let packet = V4.segment(0, SYN);
-        let out = V4
-            .world(&[backend])
-            .send_as(Xdp, &packet, ForwardNat, Act::SentOn);
-        let (source, _) = endpoints(&out);
-        assert!(source.starts_with("10.7.0.1:"), "the egress's own address");
-        let expected = packet.from(&source).to(backend).ttl(63);
-        let expected = expected.link(east.mac, neighbour_mac(east, 9));
-        assert_eq!(out, expected.bytes());
-    });
-    case("at an interface that Naru is not attached to nothing is ours").holds(|| {
-        let mut world = V4.world(&[REMOTE]);
-        world.ingress = interface("pods");
-        world.untouched(Xdp, &tcp("10.244.1.9:5000", WEB, SYN), OtherHost);
-    });
-    case("what a pod sends of its own accord is not touched").holds(|| {
-        let mut world = World::new(&[service(&[WEB], &[POD])]);
-        world.delivers(&tcp(CLIENT, WEB, SYN), POD);
+    case("pod egress packets that match no flow are not rewritten").register(|| {
+        let mut node = TestNode::new(&[rr_service(&[WEB_VIP], &[POD])]);
+        node.assert_dnat_to_pod(&tcp(CLIENT, WEB_VIP, SYN), POD);
         for packet in [
             tcp(POD, "192.168.56.1:40001", SYN | ACK),
             tcp("10.244.1.2:3001", CLIENT, ACK),
             tcp("10.244.1.3:3000", CLIENT, ACK),
             udp(POD, CLIENT, b"another protocol"),
         ] {
-            world.untouched(TcEgress, &packet, NotOurs);
+            node.assert_unchanged(TcEgress, &packet, NotOurs);
         }
     });
-    case("SCTP: addresses change, ports and checksum stay").holds(|| {
-        for side in SIDES {
-            let (vip, pod, client) = (side.sctp, side.pods[0], &side.client(0)[..]);
-            let mut world = World::new(&[service(&[&format!("{vip}/sctp")], &[pod])]);
-            world.delivers(&sctp(client, vip, b"chunk"), pod);
-            world.restores(&sctp(pod, client, b"chunk"), vip);
+    case("SCTP: addresses are rewritten while ports and checksum stay unchanged").register(|| {
+        for family in FAMILIES {
+            let (vip, pod, client) = (
+                family.sctp_frontend,
+                family.local_pods[0],
+                &family.client_addr(0)[..],
+            );
+            let mut node = TestNode::new(&[rr_service(&[&format!("{vip}/sctp")], &[pod])]);
+            node.assert_dnat_to_pod(&sctp(client, vip, b"chunk"), pod);
+            node.assert_reverse_nat(&sctp(pod, client, b"chunk"), vip);
         }
-        let vip = V4.sctp;
-        let mut world = World::new(&[service(&[&format!("{vip}/sctp")], &[REMOTE])]);
+        let vip = V4.sctp_frontend;
+        let mut node = TestNode::new(&[rr_service(&[&format!("{vip}/sctp")], &[REMOTE])]);
         let packet = sctp(CLIENT, vip, b"chunk");
-        let out = packet.clone().from("192.168.56.101:40000").to(REMOTE);
-        world.expect(Xdp, &packet, ForwardNat, &out.sent_on(REMOTE_MAC));
-        // Another client with the same port has no other to be told apart by.
-        world.untouched(Xdp, &packet.from("192.168.56.2:40000"), PortsExhausted);
+        let out = packet
+            .clone()
+            .with_src("192.168.56.101:40000")
+            .with_dst(REMOTE);
+        node.assert_output(Xdp, &packet, ForwardNat, &out.forwarded_to(REMOTE_MAC));
+        // SCTP ports cannot be translated, so a second client with the same source port is dropped.
+        node.assert_unchanged(Xdp, &packet.with_src("192.168.56.2:40000"), PortsExhausted);
     });
 }

@@ -1,76 +1,114 @@
-//! Fragments: the first has the ports, the others follow it.
+//! Tests IP fragments. Only the first fragment has ports; later fragments must follow it to the
+//! same backend.
 
 use crate::prelude::*;
 
-/// 8,000 bytes that are told apart.
-fn payload() -> Vec<u8> {
+/// Returns 8,000 bytes in a pattern that reveals misplaced fragments.
+fn large_payload() -> Vec<u8> {
     (0..8_000_u32).map(|n| (n % 251) as u8).collect()
 }
 
-/// Sends all fragments of a packet, which must come out as those of another.
+/// Sends every fragment of `packet`, and asserts that each comes out as the matching fragment of
+/// `expected`.
 #[track_caller]
-fn all_parts(world: &mut World, hook: Hook, packet: &Packet, verdict: Verdict, out: &Packet) {
-    for (part, out) in packet.cut(77).iter().zip(out.cut(77)) {
-        world.expect(hook, part, verdict, &out);
+fn assert_fragments_become(
+    node: &mut TestNode,
+    hook: Hook,
+    packet: &Packet,
+    verdict: Verdict,
+    expected: &Packet,
+) {
+    for (fragment, expected_fragment) in packet
+        .fragment_for_min_mtu(77)
+        .iter()
+        .zip(expected.fragment_for_min_mtu(77))
+    {
+        node.assert_output(hook, fragment, verdict, &expected_fragment);
     }
 }
 
-pub(crate) fn cases() {
-    case("fragments reach one pod, and so do those of the answer their client").holds(|| {
-        for side in SIDES {
-            let (client, pod) = (&side.client(0), side.pods[0]);
-            let mut world = side.world(&side.pods);
-            world.delivers(&side.segment(0, SYN), pod);
-            for packet in [
-                udp(client, side.vip, &payload()),
-                // Cut by a router.
-                side.segment(0, ACK).payload(&payload()),
-            ] {
-                let out = packet.clone().to(pod);
-                for hook in [Xdp, TcIngress] {
-                    all_parts(&mut world, hook, &packet, ForwardLocal, &out);
+pub(crate) fn register_tests() {
+    case("fragments of a request reach one pod, and those of the reply get the VIP").register(
+        || {
+            for family in FAMILIES {
+                let (client, pod) = (&family.client_addr(0), family.local_pods[0]);
+                let mut node = family.round_robin_node(&family.local_pods);
+                node.assert_dnat_to_pod(&family.tcp_to_vip(0, SYN), pod);
+                for packet in [
+                    udp(client, family.vip, &large_payload()),
+                    // A TCP segment that a router has fragmented.
+                    family.tcp_to_vip(0, ACK).with_payload(&large_payload()),
+                ] {
+                    let out = packet.clone().with_dst(pod);
+                    for hook in [Xdp, TcIngress] {
+                        assert_fragments_become(&mut node, hook, &packet, ForwardLocal, &out);
+                    }
                 }
+                let reply = udp(pod, client, &large_payload());
+                let out = reply.clone().with_src(family.vip);
+                assert_fragments_become(&mut node, TcEgress, &reply, ReplyLocal, &out);
             }
-            let reply = udp(pod, client, &payload());
-            let out = reply.clone().from(side.vip);
-            all_parts(&mut world, TcEgress, &reply, ReplyLocal, &out);
-        }
-    });
-    case("fragments through nat, and back").holds(|| {
-        let mut world = V4.world(&[REMOTE]);
-        let query = udp(CLIENT, WEB, &payload());
-        let first = world.send(Xdp, &query.cut(77)[0], ForwardNat);
+        },
+    );
+    case("fragments are translated by NAT in both directions").register(|| {
+        let mut node = V4.round_robin_node(&[REMOTE]);
+        let query = udp(CLIENT, WEB_VIP, &large_payload());
+        let first = node.assert_verdict(Xdp, &query.fragment_for_min_mtu(77)[0], ForwardNat);
         let port = u16::from_be_bytes([first[34], first[35]]);
         let source = &format!("192.168.56.101:{port}");
-        let out = query.clone().from(source).to(REMOTE).sent_on(REMOTE_MAC);
-        all_parts(&mut world, Xdp, &query, ForwardNat, &out);
-        let reply = udp(REMOTE, source, &payload()).link(REMOTE_MAC, NODE_MAC);
-        let out = reply.clone().from(WEB).to(CLIENT).sent_on(CLIENT_MAC);
-        all_parts(&mut world, Xdp, &reply, ReplyNat, &out);
+        let out = query
+            .clone()
+            .with_src(source)
+            .with_dst(REMOTE)
+            .forwarded_to(REMOTE_MAC);
+        assert_fragments_become(&mut node, Xdp, &query, ForwardNat, &out);
+        let reply = udp(REMOTE, source, &large_payload()).with_macs(REMOTE_MAC, NODE_MAC);
+        let out = reply
+            .clone()
+            .with_src(WEB_VIP)
+            .with_dst(CLIENT)
+            .forwarded_to(CLIENT_MAC);
+        assert_fragments_become(&mut node, Xdp, &reply, ReplyNat, &out);
     });
-    case("a later fragment without its first is dropped, or passes at the host").holds(|| {
-        let host = "192.168.56.101:53";
-        let frontends = [WEB, host].map(|it| format!("{it}/udp"));
-        let mut world = World::new(&[service(&[&frontends[0], &frontends[1]], &[POD])]);
-        let parts = |client, vip, id| udp(client, vip, &payload()).cut(id);
-        for part in &parts(CLIENT, WEB, 8)[1..] {
-            world.untouched(Xdp, part, VipFragment);
-        }
-        // Of another packet, of another client.
-        world.send(Xdp, &parts(CLIENT, WEB, 9)[0], ForwardLocal);
-        world.untouched(Xdp, &parts(CLIENT, WEB, 10)[1], VipFragment);
-        world.untouched(Xdp, &parts("192.168.56.2:40000", WEB, 9)[1], VipFragment);
-        world.untouched(Xdp, &parts(CLIENT, host, 8)[1], HostPort);
-    });
-    case("a first fragment that nobody serves is refused, the others dropped").holds(|| {
-        let mut world = V4.world(&[]);
-        let parts = udp(CLIENT, WEB, &payload()).cut(8);
-        world.send(Xdp, &parts[0], RefusedUnreachable);
-        world.untouched(Xdp, &parts[1], VipFragment);
-    });
-    case("an IPv6 packet with a fragment header may be whole").holds(|| {
-        let packet = udp(&V6.client(0), V6.vip, b"atomic");
-        let out = packet.clone().to(V6.pods[0]);
-        all_parts(&mut V6.world(&V6.pods), Xdp, &packet, ForwardLocal, &out);
+    case("a later fragment without its first is dropped at a VIP, passed at a host IP").register(
+        || {
+            let host = "192.168.56.101:53";
+            let frontends = [WEB_VIP, host].map(|address| format!("{address}/udp"));
+            let mut node = TestNode::new(&[rr_service(&[&frontends[0], &frontends[1]], &[POD])]);
+            let fragments =
+                |client, vip, id| udp(client, vip, &large_payload()).fragment_for_min_mtu(id);
+            for fragment in &fragments(CLIENT, WEB_VIP, 8)[1..] {
+                node.assert_unchanged(Xdp, fragment, VipFragment);
+            }
+            // A first fragment does not match later fragments with another IP ID or from another
+            // client.
+            node.assert_verdict(Xdp, &fragments(CLIENT, WEB_VIP, 9)[0], ForwardLocal);
+            node.assert_unchanged(Xdp, &fragments(CLIENT, WEB_VIP, 10)[1], VipFragment);
+            node.assert_unchanged(
+                Xdp,
+                &fragments("192.168.56.2:40000", WEB_VIP, 9)[1],
+                VipFragment,
+            );
+            node.assert_unchanged(Xdp, &fragments(CLIENT, host, 8)[1], HostPort);
+        },
+    );
+    case("without backends, a first fragment is refused and later ones are dropped").register(
+        || {
+            let mut node = V4.round_robin_node(&[]);
+            let fragments = udp(CLIENT, WEB_VIP, &large_payload()).fragment_for_min_mtu(8);
+            node.assert_verdict(Xdp, &fragments[0], RefusedUnreachable);
+            node.assert_unchanged(Xdp, &fragments[1], VipFragment);
+        },
+    );
+    case("an IPv6 atomic fragment is forwarded like an unfragmented packet").register(|| {
+        let packet = udp(&V6.client_addr(0), V6.vip, b"atomic");
+        let out = packet.clone().with_dst(V6.local_pods[0]);
+        assert_fragments_become(
+            &mut V6.round_robin_node(&V6.local_pods),
+            Xdp,
+            &packet,
+            ForwardLocal,
+            &out,
+        );
     });
 }

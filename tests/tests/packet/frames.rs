@@ -1,4 +1,4 @@
-//! Packets as cases write them. `bytes` computes all lengths and checksums from scratch.
+//! Builders for test packets. Serialising a packet computes all lengths and checksums from scratch.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -6,35 +6,36 @@ use etherparse::{NetHeaders, PacketHeaders, TransportHeader};
 
 pub(crate) use crate::common::wire::{ACK, FIN, PSH, RST, SYN};
 use crate::common::{
-    frame::{Parts, Piece, seal},
-    wire::{ICMP, ICMPV6, SCTP, TCP, UDP, put16},
+    frame::{FragmentSpec, FrameSpec, write_l4_checksum},
+    wire::{ICMP, ICMPV6, SCTP, TCP, UDP, write_be16},
 };
 
-/// Of this node, the client and nuc02 on the uplink.
+/// MAC address of this node's uplink. The client and the remote node nuc02 are on the same link.
 pub(crate) const NODE_MAC: [u8; 6] = [0x02, 0, 0, 0, 0, 0x65];
 pub(crate) const CLIENT_MAC: [u8; 6] = [0x02, 0, 0, 1, 0, 1];
 pub(crate) const REMOTE_MAC: [u8; 6] = [0x02, 0, 0, 1, 0, 102];
 
-/// Sequence and acknowledgement number of a segment.
+/// Default sequence number of test segments.
 pub(crate) const SEQ: u32 = 0x0102_0304;
 pub(crate) const ACK_NUMBER: u32 = 0x0a0b_0c0d;
 
-/// Anything that can be sent through the program.
-pub(crate) trait Frame {
-    fn bytes(&self) -> Vec<u8>;
+/// A frame that can be serialised and sent through the BPF program.
+pub(crate) trait ToFrameBytes {
+    fn to_bytes(&self) -> Vec<u8>;
 }
 
-impl Frame for Vec<u8> {
-    fn bytes(&self) -> Vec<u8> {
+impl ToFrameBytes for Vec<u8> {
+    fn to_bytes(&self) -> Vec<u8> {
         self.clone()
     }
 }
 
-/// An Ethernet frame with a message over IPv4 or IPv6.
+/// Builder for an Ethernet frame with an IPv4 or IPv6 packet.
 #[derive(Clone, Debug)]
 pub(crate) struct Packet {
-    /// All but the addresses and the message.
-    pub(crate) parts: Parts,
+    /// The Ethernet and IP header fields. The IP addresses, protocol and payload in it are
+    /// overwritten on serialisation.
+    pub(crate) headers: FrameSpec,
     pub(crate) src: SocketAddr,
     pub(crate) dst: SocketAddr,
     transport: Transport,
@@ -43,29 +44,29 @@ pub(crate) struct Packet {
 
 #[derive(Clone, Copy, Debug)]
 enum Transport {
-    /// Flags, sequence and acknowledgement number, window.
+    /// TCP with its flags, sequence number, acknowledgement number and window.
     Tcp(u8, u32, u32, u16),
     Udp {
-        checksum: bool,
+        has_checksum: bool,
     },
-    /// Its checksum is whatever stands there.
+    /// SCTP with fixed dummy bytes as its checksum.
     Sctp,
-    /// Type, code and a word, of the family's control protocol.
+    /// ICMP or ICMPv6 with its type, code and the 32-bit field after the checksum.
     Icmp(u8, u8, u32),
 }
 
-/// An endpoint, or an address without a port.
-pub(crate) fn addr(text: &str) -> SocketAddr {
+/// Parses `ip:port`, or a bare IP address, which gets port 0.
+pub(crate) fn parse_addr(text: &str) -> SocketAddr {
     let ip = || text.trim_matches(['[', ']']).parse();
     text.parse()
         .unwrap_or_else(|_| SocketAddr::new(ip().unwrap(), 0))
 }
 
-/// A packet from a client on the LAN.
-fn packet(src: &str, dst: &str, transport: Transport, payload: &[u8]) -> Packet {
-    let (src, dst) = (addr(src), addr(dst));
+/// Builds a packet in a frame from the client's MAC address to this node's.
+fn packet_from_client(src: &str, dst: &str, transport: Transport, payload: &[u8]) -> Packet {
+    let (src, dst) = (parse_addr(src), parse_addr(dst));
     Packet {
-        parts: Parts::new([NODE_MAC, CLIENT_MAC], src.ip(), dst.ip()),
+        headers: FrameSpec::new([NODE_MAC, CLIENT_MAC], src.ip(), dst.ip()),
         src,
         dst,
         transport,
@@ -75,39 +76,49 @@ fn packet(src: &str, dst: &str, transport: Transport, payload: &[u8]) -> Packet 
 
 pub(crate) fn tcp(src: &str, dst: &str, flags: u8) -> Packet {
     let ack = if flags & ACK == 0 { 0 } else { ACK_NUMBER };
-    packet(src, dst, Transport::Tcp(flags, SEQ, ack, 64_240), b"")
+    packet_from_client(src, dst, Transport::Tcp(flags, SEQ, ack, 64_240), b"")
 }
 
 pub(crate) fn udp(src: &str, dst: &str, payload: &[u8]) -> Packet {
-    packet(src, dst, Transport::Udp { checksum: true }, payload)
+    packet_from_client(src, dst, Transport::Udp { has_checksum: true }, payload)
 }
 
 pub(crate) fn sctp(src: &str, dst: &str, payload: &[u8]) -> Packet {
-    packet(src, dst, Transport::Sctp, payload)
+    packet_from_client(src, dst, Transport::Sctp, payload)
 }
 
-/// An ICMP or ICMPv6 message by its type, code and second word.
-pub(crate) fn icmp(src: &str, dst: &str, (kind, code, word): (u8, u8, u32), rest: &[u8]) -> Packet {
-    packet(src, dst, Transport::Icmp(kind, code, word), rest)
+/// Builds an ICMP or ICMPv6 message from its type, code, rest-of-header field and body.
+pub(crate) fn icmp(
+    src: &str,
+    dst: &str,
+    (icmp_type, code, rest_of_header): (u8, u8, u32),
+    body: &[u8],
+) -> Packet {
+    packet_from_client(
+        src,
+        dst,
+        Transport::Icmp(icmp_type, code, rest_of_header),
+        body,
+    )
 }
 
-/// An echo request.
-pub(crate) fn ping(src: &str, dst: &str) -> Packet {
-    let kind = if addr(src).is_ipv4() { 8 } else { 128 };
-    icmp(src, dst, (kind, 0, 0x0001_0007), b"ping")
+/// Builds an ICMP or ICMPv6 echo request.
+pub(crate) fn echo_request(src: &str, dst: &str) -> Packet {
+    let icmp_type = if parse_addr(src).is_ipv4() { 8 } else { 128 };
+    icmp(src, dst, (icmp_type, 0, 0x0001_0007), b"ping")
 }
 
-/// An ICMP error, as IPv4 and IPv6 both have it.
+/// A kind of ICMP error that exists in both IPv4 and IPv6.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum IcmpError {
-    /// With the MTU.
+    /// "Fragmentation needed" or "packet too big", with the next-hop MTU.
     TooBig(u32),
     HostUnreachable,
     PortUnreachable,
     TimeExceeded,
 }
 
-/// An ICMP error that quotes the start of a packet.
+/// Builds an ICMP or ICMPv6 error that quotes `quote`, the start of the offending packet.
 pub(crate) fn icmp_error(src: &str, dst: &str, error: IcmpError, quote: &[u8]) -> Packet {
     let (v4, v6) = match error {
         IcmpError::TooBig(mtu) => ((3, 4, mtu), (2, 0, mtu)),
@@ -115,135 +126,146 @@ pub(crate) fn icmp_error(src: &str, dst: &str, error: IcmpError, quote: &[u8]) -
         IcmpError::PortUnreachable => ((3, 3, 0), (1, 4, 0)),
         IcmpError::TimeExceeded => ((11, 0, 0), (3, 0, 0)),
     };
-    let kind = if addr(dst).is_ipv4() { v4 } else { v6 };
-    icmp(src, dst, kind, quote)
+    let header = if parse_addr(dst).is_ipv4() { v4 } else { v6 };
+    icmp(src, dst, header, quote)
 }
 
 impl Packet {
-    pub(crate) fn tagged(mut self, tags: &[u16]) -> Self {
-        self.parts.tags = tags.iter().map(|tag| (0x8100, *tag)).collect();
+    pub(crate) fn with_vlan_tags(mut self, tags: &[u16]) -> Self {
+        self.headers.vlan_tags = tags.iter().map(|tag| (0x8100, *tag)).collect();
         self
     }
 
-    /// With IPv6 extension headers: hop-by-hop and destination options of eight bytes each.
-    pub(crate) fn extended(mut self) -> Self {
-        self.parts.extensions = vec![(0, 8), (60, 8)];
+    /// Adds IPv6 hop-by-hop and destination options headers of eight bytes each. Has no effect on
+    /// IPv4.
+    pub(crate) fn with_extension_headers(mut self) -> Self {
+        self.headers.ipv6_extensions = vec![(0, 8), (60, 8)];
         self
     }
 
-    pub(crate) fn may_be_cut(mut self) -> Self {
-        self.parts.dont_cut = false;
+    pub(crate) fn without_df_flag(mut self) -> Self {
+        self.headers.dont_fragment = false;
         self
     }
 
-    pub(crate) fn from(mut self, src: &str) -> Self {
-        self.src = addr(src);
+    pub(crate) fn with_src(mut self, src: &str) -> Self {
+        self.src = parse_addr(src);
         self
     }
 
-    pub(crate) fn to(mut self, dst: &str) -> Self {
-        self.dst = addr(dst);
+    pub(crate) fn with_dst(mut self, dst: &str) -> Self {
+        self.dst = parse_addr(dst);
         self
     }
 
-    pub(crate) fn link(mut self, src: [u8; 6], dst: [u8; 6]) -> Self {
-        self.parts.stations = [dst, src];
+    pub(crate) fn with_macs(mut self, src: [u8; 6], dst: [u8; 6]) -> Self {
+        self.headers.macs = [dst, src];
         self
     }
 
-    pub(crate) fn ttl(mut self, ttl: u8) -> Self {
-        self.parts.ttl = ttl;
+    pub(crate) fn with_ttl(mut self, ttl: u8) -> Self {
+        self.headers.ttl = ttl;
         self
     }
 
-    /// As this node forwards it to a neighbour: the TTL is one less.
-    pub(crate) fn sent_on(self, to: [u8; 6]) -> Self {
-        let ttl = self.parts.ttl - 1;
-        self.link(NODE_MAC, to).ttl(ttl)
+    /// Returns the packet as this node forwards it: with new MAC addresses and a decremented TTL.
+    pub(crate) fn forwarded_to(self, next_hop_mac: [u8; 6]) -> Self {
+        let ttl = self.headers.ttl - 1;
+        self.with_macs(NODE_MAC, next_hop_mac).with_ttl(ttl)
     }
 
-    pub(crate) fn payload(mut self, payload: &[u8]) -> Self {
+    pub(crate) fn with_payload(mut self, payload: &[u8]) -> Self {
         self.payload = payload.to_vec();
         self
     }
 
-    pub(crate) fn options(mut self, options: &[u8]) -> Self {
-        self.parts.options = options.to_vec();
+    pub(crate) fn with_ipv4_options(mut self, options: &[u8]) -> Self {
+        self.headers.ipv4_options = options.to_vec();
         self
     }
 
     pub(crate) fn without_checksum(mut self) -> Self {
-        self.transport = Transport::Udp { checksum: false };
+        self.transport = Transport::Udp {
+            has_checksum: false,
+        };
         self
     }
 
-    /// With these flags and numbers, and without a window.
-    pub(crate) fn segment(mut self, flags: u8, seq: u32, ack: u32) -> Self {
+    /// Sets a TCP header with the given flags, sequence and acknowledgement numbers, and a zero
+    /// window.
+    pub(crate) fn with_tcp_header(mut self, flags: u8, seq: u32, ack: u32) -> Self {
         self.transport = Transport::Tcp(flags, seq, ack, 0);
         self
     }
 
-    /// From the network header on.
-    pub(crate) fn quote(&self) -> Vec<u8> {
-        self.parts().packet()
+    /// Returns the packet's bytes without the Ethernet header, as an ICMP error quotes them.
+    pub(crate) fn ip_bytes(&self) -> Vec<u8> {
+        self.to_frame_parts().build_ip_packet()
     }
 
-    /// The error that its destination answers with, which quotes as much of it as it may.
-    pub(crate) fn answered_with(&self, error: IcmpError) -> Packet {
+    /// Returns the ICMP error that the packet's destination would send, with the longest allowed
+    /// quote.
+    pub(crate) fn icmp_error_response(&self, error: IcmpError) -> Packet {
         let (src, dst) = (self.dst.to_string(), self.src.to_string());
-        let room = if self.dst.is_ipv4() { 548 } else { 1232 };
-        let quote = self.quote();
-        let mut answer = icmp_error(&src, &dst, error, &quote[..quote.len().min(room)]);
-        answer.parts.tags = self.parts.tags.clone();
-        answer.link(NODE_MAC, CLIENT_MAC)
+        let max_quote_len = if self.dst.is_ipv4() { 548 } else { 1232 };
+        let quote = self.ip_bytes();
+        let mut response = icmp_error(&src, &dst, error, &quote[..quote.len().min(max_quote_len)]);
+        response.headers.vlan_tags = self.headers.vlan_tags.clone();
+        response.with_macs(NODE_MAC, CLIENT_MAC)
     }
 
-    /// The reply to a ping.
-    pub(crate) fn echo(&self) -> Packet {
-        let mut reply = self.clone().link(NODE_MAC, CLIENT_MAC);
+    /// Returns the expected echo reply to this echo request.
+    pub(crate) fn echo_reply(&self) -> Packet {
+        let mut reply = self.clone().with_macs(NODE_MAC, CLIENT_MAC);
         (reply.src, reply.dst) = (self.dst, self.src);
-        if let Transport::Icmp(kind, ..) = &mut reply.transport {
-            *kind = if self.src.is_ipv4() { 0 } else { 129 };
+        if let Transport::Icmp(icmp_type, ..) = &mut reply.transport {
+            *icmp_type = if self.src.is_ipv4() { 0 } else { 129 };
         }
         reply
     }
 
-    /// Its fragments for an MTU of 1,280.
-    pub(crate) fn cut(&self, id: u32) -> Vec<Vec<u8>> {
-        self.clone().may_be_cut().pieces(id, 1_232)
+    /// Splits the packet into fragments for an MTU of 1,280 bytes, and returns their frames.
+    pub(crate) fn fragment_for_min_mtu(&self, id: u32) -> Vec<Vec<u8>> {
+        self.clone().without_df_flag().fragment_by_size(id, 1_232)
     }
 
-    /// Its fragments with so many bytes each, a multiple of eight (RFC 791, RFC 8200).
-    pub(crate) fn pieces(&self, id: u32, size: usize) -> Vec<Vec<u8>> {
-        let whole = self.parts();
-        let count = whole.message.len().div_ceil(size);
-        let pieces = whole.message.chunks(size).enumerate();
-        let frames = pieces.map(|(n, piece)| {
+    /// Splits the packet into fragments of `size` payload bytes, which must be a multiple of eight
+    /// (RFC 791, RFC 8200).
+    pub(crate) fn fragment_by_size(&self, id: u32, size: usize) -> Vec<Vec<u8>> {
+        let whole = self.to_frame_parts();
+        let count = whole.ip_payload.len().div_ceil(size);
+        let chunks = whole.ip_payload.chunks(size).enumerate();
+        let frames = chunks.map(|(n, chunk)| {
             let (offset, more) = ((n * size / 8) as u16, n + 1 < count);
-            let parts = Parts {
-                fragment: Some(Piece { id, offset, more }),
-                message: piece.to_vec(),
+            let parts = FrameSpec {
+                fragment: Some(FragmentSpec {
+                    id,
+                    offset,
+                    more_fragments: more,
+                }),
+                ip_payload: chunk.to_vec(),
                 ..whole.clone()
             };
-            parts.frame()
+            parts.build_frame()
         });
         frames.collect()
     }
 
-    fn parts(&self) -> Parts {
+    fn to_frame_parts(&self) -> FrameSpec {
         let (src, dst) = (self.src.ip(), self.dst.ip());
-        let (protocol, message) = self.message();
-        Parts {
+        let (protocol, message) = self.encode_l4();
+        FrameSpec {
             src,
             dst,
             protocol,
-            message,
-            ..self.parts.clone()
+            ip_payload: message,
+            ..self.headers.clone()
         }
     }
 
-    /// The protocol's number, and what follows the network header.
-    fn message(&self) -> (u8, Vec<u8>) {
+    /// Returns the IP protocol number and the IP payload: the L4 header and data, with a valid
+    /// checksum.
+    fn encode_l4(&self) -> (u8, Vec<u8>) {
         let ports = [self.src.port(), self.dst.port()].map(u16::to_be_bytes);
         let ports = ports.concat();
         let (protocol, header) = match self.transport {
@@ -260,42 +282,45 @@ impl Packet {
                 (UDP, [&ports, &length.to_be_bytes()[..], &[0; 2]].concat())
             }
             Transport::Sctp => (SCTP, [&ports[..], &[1, 2, 3, 4, 5, 6, 7, 8]].concat()),
-            Transport::Icmp(kind, code, word) => {
+            Transport::Icmp(icmp_type, code, rest_of_header) => {
                 let protocol = if self.src.is_ipv4() { ICMP } else { ICMPV6 };
                 (
                     protocol,
-                    [&[kind, code, 0, 0], &word.to_be_bytes()[..]].concat(),
+                    [&[icmp_type, code, 0, 0], &rest_of_header.to_be_bytes()[..]].concat(),
                 )
             }
         };
         let mut message = [header, self.payload.clone()].concat();
-        seal(self.src.ip(), self.dst.ip(), protocol, &mut message);
-        if let Transport::Udp { checksum: false } = self.transport {
-            put16(&mut message, 6, 0);
+        write_l4_checksum(self.src.ip(), self.dst.ip(), protocol, &mut message);
+        if let Transport::Udp {
+            has_checksum: false,
+        } = self.transport
+        {
+            write_be16(&mut message, 6, 0);
         }
         (protocol, message)
     }
 }
 
-impl Frame for Packet {
-    fn bytes(&self) -> Vec<u8> {
-        self.parts().frame()
+impl ToFrameBytes for Packet {
+    fn to_bytes(&self) -> Vec<u8> {
+        self.to_frame_parts().build_frame()
     }
 }
 
-/// Source and destination of a frame.
-pub(crate) fn endpoints(frame: &[u8]) -> (String, String) {
+/// Returns the source and destination of a TCP or UDP frame, each as `ip:port`.
+pub(crate) fn src_and_dst(frame: &[u8]) -> (String, String) {
     let packet = PacketHeaders::from_ethernet_slice(frame).unwrap();
     let (src, dst): (IpAddr, IpAddr) = match packet.net {
         Some(NetHeaders::Ipv4(ip, _)) => (ip.source.into(), ip.destination.into()),
         Some(NetHeaders::Ipv6(ip, _)) => (ip.source.into(), ip.destination.into()),
         other => panic!("neither IPv4 nor IPv6: {other:?}"),
     };
-    let (from, to) = match packet.transport {
+    let (src_port, dst_port) = match packet.transport {
         Some(TransportHeader::Tcp(tcp)) => (tcp.source_port, tcp.destination_port),
         Some(TransportHeader::Udp(udp)) => (udp.source_port, udp.destination_port),
         other => panic!("neither TCP nor UDP: {other:?}"),
     };
     let text = |ip, port| SocketAddr::new(ip, port).to_string();
-    (text(src, from), text(dst, to))
+    (text(src, src_port), text(dst, dst_port))
 }

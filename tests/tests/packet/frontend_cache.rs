@@ -1,80 +1,98 @@
-//! Frontends by their short keys: each is its own service's, whoever else has the same place.
+//! Tests the direct-mapped frontend cache: every frontend must resolve to its own service, even if
+//! cache indices collide.
 
 use aya::maps::HashMap;
-use lb_common::{Entry, Frontend, Port, frontend_cache::Place};
+use lb_common::{Frontend, FrontendValue, Port, frontend_cache::FrontendCacheKey};
 
 use crate::prelude::*;
 
-/// The frontend at a port of the VIP.
-fn key(port: u16) -> Frontend {
-    Frontend::new(addr(WEB).ip().into(), Port::new(port), 6)
+/// Returns the `FRONTENDS` map key for a TCP port of the VIP.
+fn frontend_key(port: u16) -> Frontend {
+    Frontend::new(parse_addr(WEB_VIP).ip().into(), Port::new(port), 6)
 }
 
-fn at(port: u16) -> String {
+fn vip_with_port(port: u16) -> String {
     format!("192.168.56.11:{port}")
 }
 
-/// Two frontends that are looked for at one place, the lower one, which stands there, first.
-fn sharing() -> [String; 2] {
-    let place = |port| Place::new(&key(port)).index;
-    let other = (1..=u16::MAX).find(|&port| port != 80 && place(port) == place(80));
-    let mut ports = [80, other.expect("65,535 ports share 16,384 places")];
+/// Returns two frontends with the same cache index. The first has the lower port and occupies the
+/// cache entry.
+fn colliding_frontends() -> [String; 2] {
+    let cache_index = |port| FrontendCacheKey::new(&frontend_key(port)).index;
+    let colliding_port =
+        (1..=u16::MAX).find(|&port| port != 80 && cache_index(port) == cache_index(80));
+    let mut ports = [
+        80,
+        colliding_port.expect("65,535 ports share 16,384 cache entries"),
+    ];
     ports.sort_unstable();
-    ports.map(at)
+    ports.map(vip_with_port)
 }
 
-/// That packets of connection `n` are counted as those of the service of its frontend.
+/// Sends three segments from client `n` to `frontend`, and asserts that they are counted for that
+/// frontend's service.
 #[track_caller]
-fn expect(world: &mut World, n: u16, frontend: &str) {
-    let key = key(addr(frontend).port());
-    let service = world.datapath.live_image().frontends[&key].service();
-    let count = |world: &World| world.datapath.service_stats(service).unwrap().packets_in;
-    let before = count(world);
+fn assert_counted_for_service(node: &mut TestNode, n: u16, frontend: &str) {
+    let key = frontend_key(parse_addr(frontend).port());
+    let service = node.datapath.live_image().frontends[&key].service();
+    let count = |node: &TestNode| node.datapath.service_stats(service).unwrap().packets_in;
+    let before = count(node);
     for flags in [SYN, ACK, ACK] {
-        world.pod(&V4.segment(n, flags).to(frontend));
+        node.send_and_get_pod(&V4.tcp_to_vip(n, flags).with_dst(frontend));
     }
-    assert_eq!(count(world), before + 3, "{frontend}");
+    assert_eq!(count(node), before + 3, "{frontend}");
 }
 
-pub(crate) fn cases() {
-    case("near: a frontend that goes over to another service is that one's, or gone").holds(|| {
-        let [a, b, _] = V4.pods;
-        let [http, other, third, fourth] = [80, 81, 82, 83].map(at);
-        let mut world = World::new(&[service(&[&http, &other], &[a]), service(&[&third], &[b])]);
-        expect(&mut world, 0, &http);
-        let second = service(&[&third, &http], &[b]);
-        world.change(&[service(&[&other], &[a]), second.clone()]);
-        expect(&mut world, 1, &http);
-        expect(&mut world, 2, &other);
-        world.change(&[service(&[&fourth], &[a]), second]);
-        world.untouched(Xdp, &V4.segment(2, ACK).to(&other), VipPort);
-    });
-    case("near: of frontends with one place each is its own service's, and stays so").holds(|| {
-        let [a, b, _] = V4.pods;
-        let [lower, upper] = sharing();
-        let services = [service(&[&lower], &[a]), service(&[&upper], &[b])];
-        let mut world = World::new(&services);
-        expect(&mut world, 3, &lower);
-        expect(&mut world, 4, &upper);
-        let mut world = world.reopen();
-        world.change(&[service(&[], &[a]), services[1].clone()]);
-        expect(&mut world, 5, &upper);
-        world.change(&services);
-        expect(&mut world, 6, &lower);
-        expect(&mut world, 7, &upper);
-    });
-    case("near: of two frontends at one place the second is found in the map").holds(|| {
-        let [a, b, _] = V4.pods;
-        let [lower, upper] = sharing();
-        let mut world = World::new(&[service(&[&lower], &[a]), service(&[&upper], &[b])]);
-        expect(&mut world, 8, &lower);
-        expect(&mut world, 9, &upper);
-        // Without the map the long way finds neither.
-        for (n, frontend, forwards) in [(8, lower, true), (9, upper, false)] {
-            let mut map: HashMap<_, Frontend, Entry> = world.datapath.map("FRONTENDS");
-            map.remove(&key(addr(&frontend).port())).unwrap();
-            let ack = V4.segment(n, ACK).to(&frontend).bytes();
-            assert_eq!(world.run(&ack) != ack, forwards, "{frontend}");
-        }
-    });
+pub(crate) fn register_tests() {
+    case("frontend cache: a moved frontend resolves to its new service, a removed one to none")
+        .register(|| {
+            let [a, b, _] = V4.local_pods;
+            let [http, alternate, third, fourth] = [80, 81, 82, 83].map(vip_with_port);
+            let mut node = TestNode::new(&[
+                rr_service(&[&http, &alternate], &[a]),
+                rr_service(&[&third], &[b]),
+            ]);
+            assert_counted_for_service(&mut node, 0, &http);
+            let second = rr_service(&[&third, &http], &[b]);
+            node.set_services(&[rr_service(&[&alternate], &[a]), second.clone()]);
+            assert_counted_for_service(&mut node, 1, &http);
+            assert_counted_for_service(&mut node, 2, &alternate);
+            node.set_services(&[rr_service(&[&fourth], &[a]), second]);
+            node.assert_unchanged(Xdp, &V4.tcp_to_vip(2, ACK).with_dst(&alternate), VipPort);
+        });
+    case("frontend cache: colliding frontends resolve correctly across restarts and updates")
+        .register(|| {
+            let [a, b, _] = V4.local_pods;
+            let [lower, upper] = colliding_frontends();
+            let services = [rr_service(&[&lower], &[a]), rr_service(&[&upper], &[b])];
+            let mut node = TestNode::new(&services);
+            assert_counted_for_service(&mut node, 3, &lower);
+            assert_counted_for_service(&mut node, 4, &upper);
+            let mut node = node.restart_agent();
+            node.set_services(&[rr_service(&[], &[a]), services[1].clone()]);
+            assert_counted_for_service(&mut node, 5, &upper);
+            node.set_services(&services);
+            assert_counted_for_service(&mut node, 6, &lower);
+            assert_counted_for_service(&mut node, 7, &upper);
+        });
+    case("frontend cache: on a collision, the second frontend is found in the hash map").register(
+        || {
+            let [a, b, _] = V4.local_pods;
+            let [lower, upper] = colliding_frontends();
+            let mut node =
+                TestNode::new(&[rr_service(&[&lower], &[a]), rr_service(&[&upper], &[b])]);
+            assert_counted_for_service(&mut node, 8, &lower);
+            assert_counted_for_service(&mut node, 9, &upper);
+            // Once a frontend is removed from the hash map, only a cache hit can still forward its
+            // packets.
+            for (n, frontend, forwards) in [(8, lower, true), (9, upper, false)] {
+                let mut map: HashMap<_, Frontend, FrontendValue> =
+                    node.datapath.open_map("FRONTENDS");
+                map.remove(&frontend_key(parse_addr(&frontend).port()))
+                    .unwrap();
+                let ack = V4.tcp_to_vip(n, ACK).with_dst(&frontend).to_bytes();
+                assert_eq!(node.run_xdp_unchecked(&ack) != ack, forwards, "{frontend}");
+            }
+        },
+    );
 }

@@ -1,4 +1,5 @@
-//! The node's address is shared with the stack: its own sockets, masquerading and kube-proxy.
+//! Tests sharing the node's IP address with the host network stack: its sockets, masquerading and
+//! kube-proxy.
 
 use std::collections::BTreeSet;
 
@@ -7,13 +8,13 @@ use lb_model::{NodePort, Service, Snat};
 
 use crate::prelude::*;
 
-/// Returns this node's address with a port.
-fn own(side: &Side, port: u16) -> String {
-    format!("{}:{port}", side.own)
+/// Returns this node's IP address with `port`, as `ip:port`.
+fn node_address(family: &FamilyAddrs, port: u16) -> String {
+    format!("{}:{port}", family.node_ip)
 }
 
-/// Gives a service the node port 30080.
-fn on_node_port(service: Service, left_to_kube_proxy: bool) -> Service {
+/// Adds the node port 30080 to a service.
+fn with_node_port(service: Service, left_to_kube_proxy: bool) -> Service {
     let node_port = NodePort {
         port: 30_080,
         protocol: service.protocol().unwrap(),
@@ -26,163 +27,208 @@ fn on_node_port(service: Service, left_to_kube_proxy: bool) -> Service {
     }
 }
 
-/// Checks that an inbound packet reaches the stack unchanged.
+/// Asserts that an inbound packet passes XDP and TC ingress unchanged.
 #[track_caller]
-fn assert_passes(world: &mut World, packet: &Packet, verdict: Verdict) {
-    world.untouched(Xdp, packet, verdict);
-    world.untouched(TcIngress, packet, verdict);
+fn assert_passes_to_stack(node: &mut TestNode, packet: &Packet, verdict: Verdict) {
+    node.assert_unchanged(Xdp, packet, verdict);
+    node.assert_unchanged(TcIngress, packet, verdict);
 }
 
-/// Sends a packet of the stack that must get another source port. Returns its source on the wire.
+/// Sends a packet from the host stack, and asserts that TC egress changes its source port. Returns
+/// the new source.
 #[track_caller]
-fn send_translated(world: &mut World, packet: &Packet) -> String {
-    let sent = world.send(TcEgress, packet, NotOurs);
-    let (source, _) = endpoints(&sent);
-    assert_ne!(source, endpoints(&packet.bytes()).0);
-    assert_eq!(sent, packet.clone().from(&source).bytes());
+fn assert_src_port_translated(node: &mut TestNode, packet: &Packet) -> String {
+    let sent = node.assert_verdict(TcEgress, packet, NotOurs);
+    let (source, _) = src_and_dst(&sent);
+    assert_ne!(source, src_and_dst(&packet.to_bytes()).0);
+    assert_eq!(sent, packet.clone().with_src(&source).to_bytes());
     source
 }
 
-pub(crate) fn cases() {
-    case("replies to the stack's connection from a node port's number go to the stack").holds(
+pub(crate) fn register_tests() {
+    case("replies to a host connection whose source port is a node port reach the stack").register(
         || {
-            for side in SIDES {
-                let services = side.services(&side.pods[..1]);
-                let mut world = World::new(&services.map(|service| on_node_port(service, false)));
-                let (port, server) = (&own(&side, 30_080), &side.client(0));
-                world.untouched(TcEgress, &tcp(port, server, SYN), NotOurs);
-                world.untouched(TcEgress, &udp(port, server, b"query"), NotOurs);
+            for family in FAMILIES {
+                let services = family.tcp_and_udp_services(&family.local_pods[..1]);
+                let mut node =
+                    TestNode::new(&services.map(|service| with_node_port(service, false)));
+                let (port, server) = (&node_address(&family, 30_080), &family.client_addr(0));
+                node.assert_unchanged(TcEgress, &tcp(port, server, SYN), NotOurs);
+                node.assert_unchanged(TcEgress, &udp(port, server, b"query"), NotOurs);
                 for flags in [SYN | ACK, ACK, FIN | ACK] {
-                    assert_passes(&mut world, &tcp(server, port, flags), NotOurs);
+                    assert_passes_to_stack(&mut node, &tcp(server, port, flags), NotOurs);
                 }
-                assert_passes(&mut world, &udp(server, port, b"answer"), NotOurs);
-                let sent = tcp(port, server, ACK).payload(&[7; 60]);
-                let error = icmp_error(server, port, IcmpError::TooBig(1280), &sent.quote());
-                assert_passes(&mut world, &error, NotOurs);
-                // Other clients, and a new connection on the same tuple, are Naru's.
-                world.delivers(&udp(&side.client(1), port, b"query"), side.pods[0]);
-                world.delivers(&tcp(server, port, SYN), side.pods[0]);
-                world.delivers(&tcp(server, port, ACK), side.pods[0]);
+                assert_passes_to_stack(&mut node, &udp(server, port, b"answer"), NotOurs);
+                let sent = tcp(port, server, ACK).with_payload(&[7; 60]);
+                let error = icmp_error(server, port, IcmpError::TooBig(1280), &sent.ip_bytes());
+                assert_passes_to_stack(&mut node, &error, NotOurs);
+                // Other clients, and a new inbound connection on the same tuple, are load-balanced.
+                node.assert_dnat_to_pod(
+                    &udp(&family.client_addr(1), port, b"query"),
+                    family.local_pods[0],
+                );
+                node.assert_dnat_to_pod(&tcp(server, port, SYN), family.local_pods[0]);
+                node.assert_dnat_to_pod(&tcp(server, port, ACK), family.local_pods[0]);
             }
         },
     );
-    case("a nat flow does not take a port that the stack uses towards its backend").holds(|| {
-        let source = Snat::shared([192, 168, 56, 101].into(), 61_001..=61_002);
-        let mut world = World::with_snat(&[service(&[WEB], &[REMOTE])], source);
-        let (taken, free) = (&own(&V4, 61_001), &own(&V4, 61_002));
-        world.untouched(TcEgress, &tcp(taken, REMOTE, SYN), NotOurs);
-        assert_passes(&mut world, &tcp(REMOTE, taken, SYN | ACK), NotOurs);
-        world.untouched(TcEgress, &tcp(taken, REMOTE, ACK), NotOurs);
-        assert_eq!(&crate::nat_fast_path::connect(&mut world, 0), free);
-        world.untouched(Xdp, &V4.segment(1, SYN), PortsExhausted);
-        world.untouched(TcEgress, &tcp(taken, REMOTE, FIN | ACK), NotOurs);
-        assert_passes(&mut world, &tcp(REMOTE, taken, FIN | ACK), NotOurs);
-        assert_eq!(&crate::nat_fast_path::connect(&mut world, 1), taken);
-    });
-    case("the stack's connection on the tuple of a nat flow gets another port").holds(|| {
-        for side in SIDES {
-            let (remote, client) = (side.remote, &side.client(0));
-            let mut world = side.world(&[remote]);
-            for first in [side.segment(0, SYN), udp(client, side.vip, b"query")] {
-                let is_tcp = first.bytes() == side.segment(0, SYN).bytes();
-                let packet = |from: &str, to: &str| match is_tcp {
-                    true => tcp(from, to, ACK).payload(&[7; 60]),
-                    false => udp(from, to, &[7; 60]),
-                };
-                let shared = &world.goes_by_nat(Xdp, &first, remote);
-                let wire = &send_translated(&mut world, &first.from(shared).to(remote));
-                world.sweep();
-                let request = packet(shared, remote);
-                assert_eq!(&send_translated(&mut world, &request), wire);
-                assert_eq!(
-                    &send_translated(&mut world, &request.clone().extended()),
-                    wire
-                );
-                let (reply, restored) = (packet(remote, wire), packet(remote, shared));
-                world.untouched(Xdp, &reply, NotOurs);
-                world.expect(TcIngress, &reply, NotOurs, &restored);
-                world.answers(restored.clone(), side.vip, client);
+    case("a NAT flow avoids a source port that the host uses towards the same backend").register(
+        || {
+            let source = Snat::shared([192, 168, 56, 101].into(), 61_001..=61_002);
+            let mut node = TestNode::with_snat(&[rr_service(&[WEB_VIP], &[REMOTE])], source);
+            let (taken, free) = (&node_address(&V4, 61_001), &node_address(&V4, 61_002));
+            node.assert_unchanged(TcEgress, &tcp(taken, REMOTE, SYN), NotOurs);
+            assert_passes_to_stack(&mut node, &tcp(REMOTE, taken, SYN | ACK), NotOurs);
+            node.assert_unchanged(TcEgress, &tcp(taken, REMOTE, ACK), NotOurs);
+            assert_eq!(
+                &crate::nat_fast_path::establish_nat_flow(&mut node, 0),
+                free
+            );
+            node.assert_unchanged(Xdp, &V4.tcp_to_vip(1, SYN), PortsExhausted);
+            node.assert_unchanged(TcEgress, &tcp(taken, REMOTE, FIN | ACK), NotOurs);
+            assert_passes_to_stack(&mut node, &tcp(REMOTE, taken, FIN | ACK), NotOurs);
+            assert_eq!(
+                &crate::nat_fast_path::establish_nat_flow(&mut node, 1),
+                taken
+            );
+        },
+    );
+    case("a host connection that collides with a NAT flow gets another source port").register(
+        || {
+            for family in FAMILIES {
+                let (remote, client) = (family.remote_backend, &family.client_addr(0));
+                let mut node = family.round_robin_node(&[remote]);
+                for first in [family.tcp_to_vip(0, SYN), udp(client, family.vip, b"query")] {
+                    let is_tcp = first.to_bytes() == family.tcp_to_vip(0, SYN).to_bytes();
+                    let packet = |from: &str, to: &str| match is_tcp {
+                        true => tcp(from, to, ACK).with_payload(&[7; 60]),
+                        false => udp(from, to, &[7; 60]),
+                    };
+                    let nat_source = &node.assert_nat_forward(Xdp, &first, remote);
+                    let wire_source = &assert_src_port_translated(
+                        &mut node,
+                        &first.with_src(nat_source).with_dst(remote),
+                    );
+                    node.sweep_flows();
+                    let request = packet(nat_source, remote);
+                    assert_eq!(
+                        &assert_src_port_translated(&mut node, &request),
+                        wire_source
+                    );
+                    assert_eq!(
+                        &assert_src_port_translated(
+                            &mut node,
+                            &request.clone().with_extension_headers()
+                        ),
+                        wire_source
+                    );
+                    let (reply, restored) =
+                        (packet(remote, wire_source), packet(remote, nat_source));
+                    node.assert_unchanged(Xdp, &reply, NotOurs);
+                    node.assert_output(TcIngress, &reply, NotOurs, &restored);
+                    node.assert_nat_reply(restored.clone(), family.vip, client);
 
-                // Path MTU discovery works in both directions.
-                let too_big = |from, to, about: &Packet| {
-                    icmp_error(from, to, IcmpError::TooBig(1280), &about.quote())
-                };
-                let inbound = too_big(remote, wire, &packet(wire, remote));
-                world.untouched(Xdp, &inbound, NotOurs);
-                world.expect(
-                    TcIngress,
-                    &inbound,
-                    NotOurs,
-                    &too_big(remote, wire, &request),
-                );
-                let outbound = too_big(wire, remote, &restored);
-                world.expect(TcEgress, &outbound, NotOurs, &too_big(wire, remote, &reply));
+                    // Path MTU discovery works in both directions.
+                    let too_big = |from, to, offending: &Packet| {
+                        icmp_error(from, to, IcmpError::TooBig(1280), &offending.ip_bytes())
+                    };
+                    let inbound = too_big(remote, wire_source, &packet(wire_source, remote));
+                    node.assert_unchanged(Xdp, &inbound, NotOurs);
+                    node.assert_output(
+                        TcIngress,
+                        &inbound,
+                        NotOurs,
+                        &too_big(remote, wire_source, &request),
+                    );
+                    let outbound = too_big(wire_source, remote, &restored);
+                    node.assert_output(
+                        TcEgress,
+                        &outbound,
+                        NotOurs,
+                        &too_big(wire_source, remote, &reply),
+                    );
+                }
             }
-        }
-    });
-    case("an unknown connection to a node port is left to conntrack, one to a VIP is reset").holds(
-        || {
-            let mut world = World::new(&[on_node_port(service(&[WEB], &[POD]), false)]);
-            assert_passes(&mut world, &tcp(CLIENT, &own(&V4, 30_080), ACK), HostPort);
-            world.send(Xdp, &tcp(CLIENT, WEB, ACK), RefusedReset);
         },
     );
-    case("a node port that goes back to kube-proxy keeps its flows and takes no new ones").holds(
+    case("an unknown ACK to a node port is left to conntrack, and one to a VIP is reset").register(
         || {
-            for side in SIDES {
-                let services = |left| {
-                    let by_turns = side.services(&[side.remote]);
-                    by_turns.map(|service| on_node_port(service, left))
+            let mut node = TestNode::new(&[with_node_port(rr_service(&[WEB_VIP], &[POD]), false)]);
+            assert_passes_to_stack(
+                &mut node,
+                &tcp(CLIENT, &node_address(&V4, 30_080), ACK),
+                HostPort,
+            );
+            node.assert_verdict(Xdp, &tcp(CLIENT, WEB_VIP, ACK), RefusedReset);
+        },
+    );
+    case("a node port returned to kube-proxy keeps its flows and accepts no new ones").register(
+        || {
+            for family in FAMILIES {
+                let services = |left_to_kube_proxy| {
+                    let round_robin = family.tcp_and_udp_services(&[family.remote_backend]);
+                    round_robin.map(|service| with_node_port(service, left_to_kube_proxy))
                 };
-                let (port, old, new) = (&own(&side, 30_080), &side.client(0), &side.client(1));
-                let mut world = World::new(&services(true));
-                assert_passes(&mut world, &tcp(old, port, SYN), NotOurs);
-                world.change(&services(false));
-                let source = world.goes_by_nat(Xdp, &tcp(old, port, SYN), side.remote);
-                let udp_source = world.goes_by_nat(Xdp, &udp(old, port, b"query"), side.remote);
-                world.change(&services(true));
-                let mut world = world.reopen();
-                world.change(&services(true));
-                world.answers(tcp(side.remote, &source, SYN | ACK), port, old);
+                let (port, old, new) = (
+                    &node_address(&family, 30_080),
+                    &family.client_addr(0),
+                    &family.client_addr(1),
+                );
+                let mut node = TestNode::new(&services(true));
+                assert_passes_to_stack(&mut node, &tcp(old, port, SYN), NotOurs);
+                node.set_services(&services(false));
+                let source =
+                    node.assert_nat_forward(Xdp, &tcp(old, port, SYN), family.remote_backend);
+                let udp_source =
+                    node.assert_nat_forward(Xdp, &udp(old, port, b"query"), family.remote_backend);
+                node.set_services(&services(true));
+                let mut node = node.restart_agent();
+                node.set_services(&services(true));
+                node.assert_nat_reply(tcp(family.remote_backend, &source, SYN | ACK), port, old);
                 assert_eq!(
-                    world.goes_by_nat(Xdp, &tcp(old, port, ACK), side.remote),
+                    node.assert_nat_forward(Xdp, &tcp(old, port, ACK), family.remote_backend),
                     source
                 );
-                let again = world.goes_by_nat(Xdp, &udp(old, port, b"query"), side.remote);
+                let again =
+                    node.assert_nat_forward(Xdp, &udp(old, port, b"query"), family.remote_backend);
                 assert_eq!(again, udp_source);
-                assert_passes(&mut world, &udp(new, port, b"query"), HostPort);
-                assert_passes(&mut world, &tcp(new, port, SYN), HostPort);
-                world.untouched(TcEgress, &tcp(port, new, SYN | ACK), NotOurs);
-                assert_passes(&mut world, &tcp(new, port, ACK), NotOurs);
+                assert_passes_to_stack(&mut node, &udp(new, port, b"query"), HostPort);
+                assert_passes_to_stack(&mut node, &tcp(new, port, SYN), HostPort);
+                node.assert_unchanged(TcEgress, &tcp(port, new, SYN | ACK), NotOurs);
+                assert_passes_to_stack(&mut node, &tcp(new, port, ACK), NotOurs);
             }
         },
     );
-    case("the node port of a dsr service uses nat, and its VIP does not").holds(|| {
-        for side in SIDES {
-            let backends = &[side.remote];
-            let [hashed] = side.maglev(backends);
-            for service in [dsr(service(&[side.vip], backends)), hashed] {
-                let mut world = World::new(&[on_node_port(service, false)]).settled();
-                let (port, client) = (&own(&side, 30_080), &side.client(0));
-                let (source, to) = world.forwarded(&tcp(client, port, SYN), ForwardNat);
+    case("a DSR service uses NAT for its node port and DSR for its VIP").register(|| {
+        for family in FAMILIES {
+            let backends = &[family.remote_backend];
+            let [maglev_service] = family.maglev_services(backends);
+            for service in [
+                with_dsr(rr_service(&[family.vip], backends)),
+                maglev_service,
+            ] {
+                let mut node =
+                    TestNode::new(&[with_node_port(service, false)]).after_drain_window();
+                let (port, client) = (&node_address(&family, 30_080), &family.client_addr(0));
+                let (source, to) = node.send_and_get_addrs(&tcp(client, port, SYN), ForwardNat);
                 assert!(
-                    source.starts_with(side.own) && to == backends[0],
+                    source.starts_with(family.node_ip) && to == backends[0],
                     "{source} {to}"
                 );
-                world.answers(tcp(&to, &source, SYN | ACK), port, client);
-                let later = world.forwarded(&tcp(client, port, ACK), ForwardNat);
+                node.assert_nat_reply(tcp(&to, &source, SYN | ACK), port, client);
+                let later = node.send_and_get_addrs(&tcp(client, port, ACK), ForwardNat);
                 assert_eq!(later, (source, to));
-                world.send(Xdp, &side.segment(0, SYN), ForwardDsr);
+                node.assert_verdict(Xdp, &family.tcp_to_vip(0, SYN), ForwardDsr);
             }
         }
     });
-    case("nat: TCP ports are reused oldest first").holds(|| {
+    case("NAT: TCP source ports are reused oldest first").register(|| {
         let source = Snat::shared([192, 168, 56, 101].into(), 61_001..=61_100);
-        let mut world = World::with_snat(&[service(&[WEB], &[REMOTE])], source);
+        let mut node = TestNode::with_snat(&[rr_service(&[WEB_VIP], &[REMOTE])], source);
         let mut open_and_close = |n| {
-            let source = crate::nat_fast_path::connect(&mut world, n);
-            world.answers(tcp(REMOTE, &source, FIN | ACK), WEB, &V4.client(n));
-            world.goes_by_nat(Xdp, &V4.segment(n, FIN | ACK), REMOTE);
+            let source = crate::nat_fast_path::establish_nat_flow(&mut node, n);
+            node.assert_nat_reply(tcp(REMOTE, &source, FIN | ACK), WEB_VIP, &V4.client_addr(n));
+            node.assert_nat_forward(Xdp, &V4.tcp_to_vip(n, FIN | ACK), REMOTE);
             source
         };
         let sources: Vec<_> = (0..200).map(&mut open_and_close).collect();

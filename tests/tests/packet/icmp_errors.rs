@@ -1,173 +1,223 @@
-//! ICMP errors about flows, recorded or not. The sender of the packet finds in the error what it
-//! has sent.
+//! Tests NAT of ICMP errors for stateful and stateless flows. The receiver of an error must find
+//! the packet that it sent in the quote.
 
 use IcmpError::{HostUnreachable, TimeExceeded};
 
 use crate::prelude::*;
 
-const ERRORS: [IcmpError; 3] = [IcmpError::TooBig(1280), HostUnreachable, TimeExceeded];
+const ICMP_ERRORS: [IcmpError; 3] = [IcmpError::TooBig(1280), HostUnreachable, TimeExceeded];
 
-/// A client's packets of both protocols.
-fn requests(side: &Side) -> [Packet; 2] {
-    let query = udp(&side.client(0), side.vip, b"query of some length");
-    [side.segment(0, SYN), query]
+/// Returns a client's TCP SYN and UDP query to the VIP.
+fn tcp_and_udp_requests(family: &FamilyAddrs) -> [Packet; 2] {
+    let query = udp(&family.client_addr(0), family.vip, b"query of some length");
+    [family.tcp_to_vip(0, SYN), query]
 }
 
-/// Packets of a client, and whether their flows are to have records.
-fn recorded_or_not(side: &Side) -> [(bool, Packet); 3] {
-    let [request, query] = requests(side);
+/// Returns client packets, each with whether its flow is to be tested with a flow entry.
+fn stateful_and_stateless_requests(family: &FamilyAddrs) -> [(bool, Packet); 3] {
+    let [request, query] = tcp_and_udp_requests(family);
     [(true, request.clone()), (true, query), (false, request)]
 }
 
-/// A router's error about what `from` sent to flow `n`'s client, as it goes to that one.
-pub(crate) fn about_reply(side: &Side, n: u16, from: &str) -> Packet {
-    let client = &side.client(n);
-    let sent = tcp(from, client, ACK).payload(&[7; 60]);
-    icmp_error(client, from, IcmpError::TooBig(1280), &sent.quote())
+/// Returns an ICMP "packet too big" error, addressed to `from`, about a segment that `from` sent to
+/// client `n`.
+pub(crate) fn icmp_error_about_reply(family: &FamilyAddrs, n: u16, from: &str) -> Packet {
+    let client = &family.client_addr(n);
+    let sent = tcp(from, client, ACK).with_payload(&[7; 60]);
+    icmp_error(client, from, IcmpError::TooBig(1280), &sent.ip_bytes())
 }
 
-/// A node whose connections by the VIP go without records.
-fn settled(side: &Side, backend: &str) -> World {
-    World::new(&side.maglev(&[backend])).settled()
+/// Returns a node whose TCP connections to the VIP need no flow entries.
+fn stateless_node(family: &FamilyAddrs, backend: &str) -> TestNode {
+    TestNode::new(&family.maglev_services(&[backend])).after_drain_window()
 }
 
-pub(crate) fn cases() {
-    case("an error about a reply reaches the pod here, quoting what the pod sent").holds(|| {
-        for side in SIDES {
-            let (vip, pod, router) = (side.vip, side.pods[0], &side.client(0)[..]);
-            for (recorded, request) in recorded_or_not(&side) {
-                let mut world = match recorded {
-                    true => side.world(&[pod]),
-                    false => settled(&side, pod),
-                };
-                world.delivers(&request, pod);
-                let sent = request.clone().from(pod).to(router).payload(&[7; 40]);
-                let seen = sent.clone().from(vip);
-                // As much as a router quotes at least, and more.
-                for (kind, length) in ERRORS.iter().flat_map(|it| [(*it, 8), (*it, 28)]) {
-                    let length = length + if vip.starts_with('[') { 40 } else { 20 };
-                    let frame = icmp_error(router, vip, kind, &seen.quote()[..length]);
-                    let out = icmp_error(router, pod, kind, &sent.quote()[..length]);
-                    for hook in [Xdp, TcIngress] {
-                        world.expect(hook, &frame, ErrorLocal, &out);
+pub(crate) fn register_tests() {
+    case("ICMP error about a reply reaches the local pod, quoting what the pod sent").register(
+        || {
+            for family in FAMILIES {
+                let (vip, pod, router) =
+                    (family.vip, family.local_pods[0], &family.client_addr(0)[..]);
+                for (is_stateful, request) in stateful_and_stateless_requests(&family) {
+                    let mut node = match is_stateful {
+                        true => family.round_robin_node(&[pod]),
+                        false => stateless_node(&family, pod),
+                    };
+                    node.assert_dnat_to_pod(&request, pod);
+                    let sent = request
+                        .clone()
+                        .with_src(pod)
+                        .with_dst(router)
+                        .with_payload(&[7; 40]);
+                    let on_wire = sent.clone().with_src(vip);
+                    // Test the minimum quote of 8 bytes after the IP header, and a longer one.
+                    for (error_kind, length) in ICMP_ERRORS
+                        .iter()
+                        .flat_map(|error| [(*error, 8), (*error, 28)])
+                    {
+                        let length = length + if vip.starts_with('[') { 40 } else { 20 };
+                        let frame =
+                            icmp_error(router, vip, error_kind, &on_wire.ip_bytes()[..length]);
+                        let out = icmp_error(router, pod, error_kind, &sent.ip_bytes()[..length]);
+                        for hook in [Xdp, TcIngress] {
+                            node.assert_output(hook, &frame, ErrorLocal, &out);
+                        }
                     }
                 }
             }
-        }
-    });
-    case("an error about a reply reaches the backend elsewhere").holds(|| {
-        for side in SIDES {
-            let (vip, remote, router) = (side.vip, side.remote, &side.client(0)[..]);
-            let mut world = side.world(&[remote]);
-            for request in requests(&side) {
-                let source = &world.goes_by_nat(Xdp, &request, remote);
-                let sent = request.clone().from(remote).to(source).quote();
-                let seen = request.from(vip).to(router).quote();
-                let frame = icmp_error(router, vip, IcmpError::TooBig(1280), &seen);
-                let out = icmp_error(source, remote, IcmpError::TooBig(1280), &sent);
-                world.expect(Xdp, &frame, ErrorNat, &out.sent_on(REMOTE_MAC));
+        },
+    );
+    case("ICMP error about a reply is translated and sent to the remote NAT backend").register(
+        || {
+            for family in FAMILIES {
+                let (vip, remote, router) = (
+                    family.vip,
+                    family.remote_backend,
+                    &family.client_addr(0)[..],
+                );
+                let mut node = family.round_robin_node(&[remote]);
+                for request in tcp_and_udp_requests(&family) {
+                    let source = &node.assert_nat_forward(Xdp, &request, remote);
+                    let sent = request.clone().with_src(remote).with_dst(source).ip_bytes();
+                    let on_wire = request.with_src(vip).with_dst(router).ip_bytes();
+                    let frame = icmp_error(router, vip, IcmpError::TooBig(1280), &on_wire);
+                    let out = icmp_error(source, remote, IcmpError::TooBig(1280), &sent);
+                    node.assert_output(Xdp, &frame, ErrorNat, &out.forwarded_to(REMOTE_MAC));
+                }
             }
-        }
-    });
-    case("an error about a packet to a backend elsewhere reaches the client").holds(|| {
-        for side in SIDES {
-            let (remote, client) = (side.remote, &side.client(0));
-            let mut world = side.world(&[remote]);
-            for request in requests(&side) {
-                let source = &world.goes_by_nat(Xdp, &request, remote);
-                let forwarded = request.clone().from(source).to(remote).quote();
-                for kind in ERRORS {
-                    let frame = icmp_error(remote, source, kind, &forwarded);
-                    let out = icmp_error(side.vip, client, kind, &request.quote());
-                    let frame = frame.link(REMOTE_MAC, NODE_MAC);
-                    world.expect(Xdp, &frame, ErrorReply, &out.sent_on(CLIENT_MAC));
+        },
+    );
+    case("ICMP error about a packet to a remote NAT backend reaches the client").register(|| {
+        for family in FAMILIES {
+            let (remote, client) = (family.remote_backend, &family.client_addr(0));
+            let mut node = family.round_robin_node(&[remote]);
+            for request in tcp_and_udp_requests(&family) {
+                let source = &node.assert_nat_forward(Xdp, &request, remote);
+                let forwarded = request.clone().with_src(source).with_dst(remote).ip_bytes();
+                for error_kind in ICMP_ERRORS {
+                    let frame = icmp_error(remote, source, error_kind, &forwarded);
+                    let out = icmp_error(family.vip, client, error_kind, &request.ip_bytes());
+                    let frame = frame.with_macs(REMOTE_MAC, NODE_MAC);
+                    node.assert_output(Xdp, &frame, ErrorReply, &out.forwarded_to(CLIENT_MAC));
                 }
             }
         }
     });
-    case("an error that a pod here or this node makes leaves as the VIP's").holds(|| {
-        for side in SIDES {
-            let (pod, client) = (side.pods[0], &side.client(0));
-            for (recorded, request) in recorded_or_not(&side) {
-                let mut world = match recorded {
-                    true => side.world(&[pod]),
-                    false => settled(&side, pod),
-                };
-                world.delivers(&request, pod);
-                let delivered = request.clone().to(pod).quote();
-                for source in [pod, side.bridge] {
-                    let frame = icmp_error(source, client, HostUnreachable, &delivered);
-                    let out = icmp_error(side.vip, client, HostUnreachable, &request.quote());
-                    world.expect(TcEgress, &frame, ErrorReply, &out);
+    case("ICMP error from a local pod or from the node gets the VIP as its source").register(
+        || {
+            for family in FAMILIES {
+                let (pod, client) = (family.local_pods[0], &family.client_addr(0));
+                for (is_stateful, request) in stateful_and_stateless_requests(&family) {
+                    let mut node = match is_stateful {
+                        true => family.round_robin_node(&[pod]),
+                        false => stateless_node(&family, pod),
+                    };
+                    node.assert_dnat_to_pod(&request, pod);
+                    let delivered = request.clone().with_dst(pod).ip_bytes();
+                    for source in [pod, family.bridge_ip] {
+                        let frame = icmp_error(source, client, HostUnreachable, &delivered);
+                        let out =
+                            icmp_error(family.vip, client, HostUnreachable, &request.ip_bytes());
+                        node.assert_output(TcEgress, &frame, ErrorReply, &out);
+                    }
                 }
+                // An error about a connection to the pod's own IP is not translated.
+                let (mut node, to_pod_ip) = (stateless_node(&family, pod), tcp(client, pod, SYN));
+                node.assert_unchanged(Xdp, &to_pod_ip, NotOurs);
+                let frame = icmp_error(
+                    family.bridge_ip,
+                    client,
+                    HostUnreachable,
+                    &to_pod_ip.ip_bytes(),
+                );
+                node.assert_unchanged(TcEgress, &frame, NotOurs);
             }
-            // One about a connection to the pod's own address is left alone.
-            let (mut world, direct) = (settled(&side, pod), tcp(client, pod, SYN));
-            world.untouched(Xdp, &direct, NotOurs);
-            let frame = icmp_error(side.bridge, client, HostUnreachable, &direct.quote());
-            world.untouched(TcEgress, &frame, NotOurs);
-        }
-    });
-    case("errors about no flow are dropped at a VIP and pass at the host").holds(|| {
-        // Flows by a further frontend are recorded, so there is none without a record.
-        let mut world = World::new(&[maglev(&[WEB, V4.second], &[POD])]).settled();
-        world.untouched(Xdp, &about_reply(&V4, 0, "192.168.56.101:61500"), NotOurs);
-        let error = about_reply(&V4, 0, V4.second);
-        world.untouched(Xdp, &error, VipError);
-        let (_, seen) = world.delivers_from_another_port(&V4.segment(0, SYN).to(V4.second));
-        let sent = tcp(POD, &seen, ACK).payload(&[7; 60]).quote();
+        },
+    );
+    case("ICMP error without a flow is dropped at a VIP and passed at a host IP").register(|| {
+        // Flows to a second frontend always have a flow entry, so a missing entry means that there
+        // is no flow.
+        let mut node = TestNode::new(&[maglev_service(&[WEB_VIP, V4.second_frontend], &[POD])])
+            .after_drain_window();
+        node.assert_unchanged(
+            Xdp,
+            &icmp_error_about_reply(&V4, 0, "192.168.56.101:61500"),
+            NotOurs,
+        );
+        let error = icmp_error_about_reply(&V4, 0, V4.second_frontend);
+        node.assert_unchanged(Xdp, &error, VipError);
+        let (_, source) =
+            node.assert_dnat_with_new_src_port(&V4.tcp_to_vip(0, SYN).with_dst(V4.second_frontend));
+        let sent = tcp(POD, &source, ACK).with_payload(&[7; 60]).ip_bytes();
         let out = icmp_error(CLIENT, POD, IcmpError::TooBig(1280), &sent);
-        world.expect(Xdp, &error, ErrorLocal, &out);
+        node.assert_output(Xdp, &error, ErrorLocal, &out);
     });
-    case("an error about an unrecorded reply goes to the slot's previous pod").holds(|| {
-        for side in SIDES {
-            let [a, b, _] = side.pods;
-            let mut world = settled(&side, a);
-            world.change(&side.maglev(&[&format!("{a}!"), b]));
-            let error = |n| about_reply(&side, n, side.vip);
-            world.expect(Xdp, &error(0), ErrorLocal, &about_reply(&side, 0, a));
-            world.delivers(&side.segment(1, SYN), b);
-            world.expect(Xdp, &error(1), ErrorLocal, &about_reply(&side, 1, b));
+    case("ICMP error about a stateless flow goes to the slot's previous backend").register(|| {
+        for family in FAMILIES {
+            let [a, b, _] = family.local_pods;
+            let mut node = stateless_node(&family, a);
+            node.set_services(&family.maglev_services(&[&format!("{a}!"), b]));
+            let error = |n| icmp_error_about_reply(&family, n, family.vip);
+            node.assert_output(
+                Xdp,
+                &error(0),
+                ErrorLocal,
+                &icmp_error_about_reply(&family, 0, a),
+            );
+            node.assert_dnat_to_pod(&family.tcp_to_vip(1, SYN), b);
+            node.assert_output(
+                Xdp,
+                &error(1),
+                ErrorLocal,
+                &icmp_error_about_reply(&family, 1, b),
+            );
         }
     });
-    case("an error about an unrecorded reply is handed over once").holds(|| {
-        for side in SIDES {
-            let mut world = settled(&side, side.there[0]);
-            let error = about_reply(&side, 0, side.vip);
-            let out = error.clone().link(FROM_HERE, REMOTE_MAC);
-            world.expect(Xdp, &error, ErrorDsr, &out);
-            world.untouched(Xdp, &handed(error.clone()), NotHere);
-            // What a peer hands over is about a pod here.
-            let pod = side.pods[0];
-            let out = handed(about_reply(&side, 0, pod));
-            settled(&side, pod).expect(Xdp, &handed(error), ErrorLocal, &out);
+    case("ICMP error about a stateless flow is forwarded by DSR at most once").register(|| {
+        for family in FAMILIES {
+            let mut node = stateless_node(&family, family.remote_pods[0]);
+            let error = icmp_error_about_reply(&family, 0, family.vip);
+            let out = error.clone().with_macs(OWN_DSR_MAC, REMOTE_MAC);
+            node.assert_output(Xdp, &error, ErrorDsr, &out);
+            node.assert_unchanged(Xdp, &from_dsr_peer(error.clone()), NotHere);
+            // An error that a peer has forwarded is delivered to the local pod.
+            let pod = family.local_pods[0];
+            let out = from_dsr_peer(icmp_error_about_reply(&family, 0, pod));
+            stateless_node(&family, pod).assert_output(
+                Xdp,
+                &from_dsr_peer(error),
+                ErrorLocal,
+                &out,
+            );
         }
     });
-    case("a packet above the backend's MTU is answered as a router would").holds(|| {
-        for side in SIDES {
-            let mut world = side.world(&[side.narrow]);
-            let big = side.segment(0, SYN).payload(&[7; 1400]);
-            // To XDP it might be several packets put together; TC knows.
-            world.untouched(Xdp, &big, LeftToTc);
-            let out = big.answered_with(IcmpError::TooBig(1280));
-            world.expect(TcIngress, &big, TooBig, &out);
-            let fits = side.segment(0, SYN).payload(&[7; 1280 - 60]);
-            world.send_as(Xdp, &fits, ForwardNat, Act::SentOn);
+    case("a packet that exceeds the MTU towards the backend gets ICMP too big").register(|| {
+        for family in FAMILIES {
+            let mut node = family.round_robin_node(&[family.low_mtu_backend]);
+            let big = family.tcp_to_vip(0, SYN).with_payload(&[7; 1400]);
+            // XDP cannot tell an oversized packet from a GRO packet, so it leaves the decision to
+            // TC.
+            node.assert_unchanged(Xdp, &big, LeftToTc);
+            let out = big.icmp_error_response(IcmpError::TooBig(1280));
+            node.assert_output(TcIngress, &big, TooBig, &out);
+            let fits = family.tcp_to_vip(0, SYN).with_payload(&[7; 1280 - 60]);
+            node.assert_verdict_and_action(Xdp, &fits, ForwardNat, HookAction::Redirect);
         }
-        let mut world = V4.world(&[V4.narrow]);
-        // Also while so many are refused that no more may be, in one and the same second.
-        let stray = tcp("192.168.56.8:40000", WEB, ACK).bytes();
-        let is_limited = |world: &mut World| world.run(&stray) == stray;
-        let big = V4.segment(0, SYN).payload(&[7; 1400]);
-        let told_meanwhile = (0..10).any(|_| {
-            is_limited(&mut world);
-            world.datapath.leave_refusals(0);
-            let before = is_limited(&mut world);
-            world.send(TcIngress, &big, TooBig);
-            before && is_limited(&mut world)
+        let mut node = V4.round_robin_node(&[V4.low_mtu_backend]);
+        // "Packet too big" is still sent during a second in which the rate limit for refusals is
+        // exhausted.
+        let stray = tcp("192.168.56.8:40000", WEB_VIP, ACK).to_bytes();
+        let is_limited = |node: &mut TestNode| node.run_xdp_unchecked(&stray) == stray;
+        let big = V4.tcp_to_vip(0, SYN).with_payload(&[7; 1400]);
+        let sent_while_limited = (0..10).any(|_| {
+            is_limited(&mut node);
+            node.datapath.set_remaining_refusals(0);
+            let before = is_limited(&mut node);
+            node.assert_verdict(TcIngress, &big, TooBig);
+            before && is_limited(&mut node)
         });
-        assert!(told_meanwhile, "refusals go on");
-        let cut = udp(CLIENT, WEB, &[7; 1400]).may_be_cut();
-        world.untouched(TcIngress, &cut, Uncut);
+        assert!(sent_while_limited, "refusals were never rate-limited");
+        let without_df = udp(CLIENT, WEB_VIP, &[7; 1400]).without_df_flag();
+        node.assert_unchanged(TcIngress, &without_df, Uncut);
     });
 }

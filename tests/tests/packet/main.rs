@@ -1,18 +1,18 @@
-//! The packet tier: single packets through the loaded program (BPF_PROG_TEST_RUN).
+//! Packet tests: run single packets through the loaded BPF programs with BPF_PROG_TEST_RUN.
 //!
-//! A case sends packets through a [`world::World`], and names for each the verdict and the frame
-//! that must come out. [`frames`] builds frames from their parts, with lengths and checksums of its
-//! own. Every packet also goes through the dry run first, which must give the same verdict and
-//! change nothing. Cases share loaded programs, and find all maps empty.
+//! A test sends packets through a [`test_node::TestNode`], and states the expected verdict and
+//! output frame for each. [`frames`] builds the frames and computes their lengths and checksums
+//! independently. Each XDP packet first goes through the dry-run program, which must return the
+//! same verdict and change no state. Tests share loaded programs, but each starts with empty maps.
 //!
-//! The process runs in a network namespace of its own:
+//! The process runs in its own network namespace:
 //!
 //! ```text
 //! client 192.168.56.1 ──┐
 //! remote 192.168.56.102 ┼── uplink (192.168.56.101, attached)      this node, nuc01
-//! nobody 192.168.56.103 ┘   pods   (10.244.1.1/24, local pods)
+//! unused 192.168.56.103 ┘   pods   (10.244.1.1/24, local pods)
 //!                           side   (10.9.0.1/24, not attached)
-//!                           still  (10.8.0.1/24, attached, does not forward)
+//!                           still  (10.8.0.1/24, attached, IP forwarding disabled)
 //!                           east   (10.7.0.1/24, attached)
 //!                           slow   (10.6.0.1/24, attached, XDP cannot redirect to it)
 //!                           narrow (10.5.0.1/24, attached, MTU 1280)
@@ -67,97 +67,108 @@ use libtest_mimic::{Arguments, Trial};
 use naru_tests::trials;
 use nix::sched::{CloneFlags, unshare};
 
-/// Verdicts that some case has seen.
-static SEEN: Mutex<BTreeSet<Verdict>> = Mutex::new(BTreeSet::new());
+/// Verdicts that at least one test has produced, for the coverage check at the end of the run.
+static COVERED_VERDICTS: Mutex<BTreeSet<Verdict>> = Mutex::new(BTreeSet::new());
 
-/// Verdicts that no packet can bring about by itself: they stand for faults of the kernel, and for
-/// what two CPUs do at a time.
-const FAULTS: [Verdict; 3] = [Verdict::TableFull, Verdict::EmitFailed, Verdict::TupleClash];
+/// Verdicts that are exempt from the coverage check, because only a kernel failure or a race
+/// between two CPUs can produce them.
+const UNTESTABLE_VERDICTS: [Verdict; 3] =
+    [Verdict::TableFull, Verdict::EmitFailed, Verdict::TupleClash];
 
-/// All cases of this run.
-static CASES: Mutex<Vec<Trial>> = Mutex::new(Vec::new());
+/// The tests that are registered for this run.
+static REGISTERED_TESTS: Mutex<Vec<Trial>> = Mutex::new(Vec::new());
 
-/// Names a case. `case("…").holds(|| …)` adds it to this run.
-fn case(name: &'static str) -> Name {
-    Name(name)
+/// Begins the definition of a test. `case("…").register(|| …)` adds the test to this run.
+fn case(name: &'static str) -> TestName {
+    TestName(name)
 }
 
-struct Name(&'static str);
+struct TestName(&'static str);
 
-impl Name {
-    fn holds(self, run: fn()) {
-        let trial = trials::trial(self.0, move || {
-            run();
+impl TestName {
+    fn register(self, body: fn()) {
+        let trial = trials::timed_trial(self.0, move || {
+            body();
             Ok(())
         });
-        CASES.lock().unwrap().push(trial);
+        REGISTERED_TESTS.lock().unwrap().push(trial);
     }
 }
 
 fn main() -> ExitCode {
     let mut arguments = Arguments::from_args();
-    // A third of the time passes waiting. A guest has one core, on which each datapath takes long to
-    // load.
+    // Use two threads per core, because the tests sleep a third of the time. A single-core VM uses
+    // one thread, because each additional datapath is slow to load there.
     let cores = thread::available_parallelism().map_or(1, |cores| cores.get());
     if cores > 1 {
         arguments.test_threads.get_or_insert(2 * cores);
     }
-    unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace of its own; run as root");
+    unshare(CloneFlags::CLONE_NEWNET).expect("creating a network namespace requires root");
     test_node::build_network();
-    // These need helpers of the kernel (next hops, checksums, room in a packet), which may differ
-    // between kernels. The others need maps alone, or the same helpers.
-    forward::cases();
-    ipv6::cases();
-    let some = env::var_os("NARU_KERNEL_GUEST").is_some() && !naru_tests::all();
-    let arm = cfg!(target_arch = "aarch64");
-    if arm {
-        programs::cases();
+    // A VM runs only the tests of BPF helpers (FIB lookup, checksums, packet resizing), which may
+    // differ between kernel versions. The other tests use only maps, or the same helpers.
+    forward::register_tests();
+    ipv6::register_tests();
+    let helper_tests_only =
+        env::var_os("NARU_KERNEL_GUEST").is_some() && !naru_tests::runs_all_cases();
+    let is_arm64 = cfg!(target_arch = "aarch64");
+    if is_arm64 {
+        programs::register_tests();
     }
-    // Helpers are the same on every processor.
-    if !(some && arm) {
-        refuse::cases();
-        tunnel::cases();
-        fragments::cases();
+    // BPF helpers do not depend on the CPU architecture, so an arm64 VM can skip these tests.
+    if !(helper_tests_only && is_arm64) {
+        refuse::register_tests();
+        tunnel::register_tests();
+        fragments::register_tests();
     }
-    if !some {
-        next_hop_cache::cases();
-        host_flows::cases();
-        dsr::cases();
-        icmp_errors::cases();
-        arp_ndp::cases();
-        flow_table::cases();
-        clients::cases();
-        collisions::cases();
-        pass_or_drop::cases();
-        nat_fast_path::cases();
-        frontend_cache::cases();
-        snat_ports::cases();
-        flow_state::cases();
-        removed_backends::cases();
-        failed_updates::cases();
-        stateless_flows::cases();
-        table_changes::cases();
-        takeover::cases();
-        stateless_rev_nat::cases();
-        pod_ip::cases();
+    if !helper_tests_only {
+        next_hop_cache::register_tests();
+        host_flows::register_tests();
+        dsr::register_tests();
+        icmp_errors::register_tests();
+        arp_ndp::register_tests();
+        flow_table::register_tests();
+        clients::register_tests();
+        collisions::register_tests();
+        pass_or_drop::register_tests();
+        nat_fast_path::register_tests();
+        frontend_cache::register_tests();
+        snat_ports::register_tests();
+        flow_state::register_tests();
+        removed_backends::register_tests();
+        failed_updates::register_tests();
+        stateless_flows::register_tests();
+        table_changes::register_tests();
+        takeover::register_tests();
+        stateless_rev_nat::register_tests();
+        pod_ip::register_tests();
     }
-    let code = trials::run(&arguments, mem::take(&mut *CASES.lock().unwrap()));
-    pool::drain();
-    let all = !some && arguments.filter.is_none() && arguments.skip.is_empty() && !arguments.list;
-    if all && !every_verdict_was_seen() {
+    let code = trials::run_trials(
+        &arguments,
+        mem::take(&mut *REGISTERED_TESTS.lock().unwrap()),
+    );
+    pool::unload_all();
+    let ran_all_tests = !helper_tests_only
+        && arguments.filter.is_none()
+        && arguments.skip.is_empty()
+        && !arguments.list;
+    if ran_all_tests && !check_verdict_coverage() {
         return ExitCode::FAILURE;
     }
     code
 }
 
-/// Prints the verdicts that no case has seen.
-fn every_verdict_was_seen() -> bool {
-    let seen = SEEN.lock().unwrap_or_else(PoisonError::into_inner);
+/// Returns whether the tests produced every testable verdict, and prints the missing ones.
+fn check_verdict_coverage() -> bool {
+    let covered = COVERED_VERDICTS
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner);
     let all = Verdict::ALL.iter();
-    let missing = all.filter(|verdict| !seen.contains(verdict) && !FAULTS.contains(verdict));
+    let missing =
+        all.filter(|verdict| !covered.contains(verdict) && !UNTESTABLE_VERDICTS.contains(verdict));
     let missing: Vec<_> = missing.map(|verdict| verdict.name()).collect();
     if !missing.is_empty() {
-        println!("verdicts that no case has seen: {}", missing.join(", "));
+        println!("verdicts that no test produced: {}", missing.join(", "));
     }
     missing.is_empty()
 }

@@ -1,155 +1,177 @@
-//! What packets of flows that are known by `nat` ask: a client's their flow's cell alone, a
-//! backend's their own.
+//! Tests the fast path of existing NAT flows: a client's packet needs only its `FLOWS` entry, and a
+//! backend's reply only its `REPLIES` entry.
 
 use std::{mem::offset_of, net::IpAddr};
 
 use aya::maps::Array;
 use lb_common::{
-    Bucket, Cell, Ends, ReplyBucket,
+    FlowBucket, FlowTuples, RawEntry, ReplyBucket,
     config::DEFAULT_SNAT_PORTS,
     flow,
-    flow_table::{Layout, WAYS},
+    flow_table::{BucketLayout, WAYS},
 };
 use lb_model::Snat;
 
 use crate::prelude::*;
 
-/// Words of an entry of `ENDS`: one of the client's packet, and one of that which the backend sees.
-const ENDS: usize = size_of::<Ends>() / 8;
-const FROM: usize = offset_of!(Ends, from) / 8;
-const TO: usize = offset_of!(Ends, to) / 8;
+/// Size of a `FLOW_TUPLES` entry in 64-bit words. The entry holds the client's original tuple and
+/// the translated tuple.
+const TUPLES_WORDS: usize = size_of::<FlowTuples>() / 8;
+const ORIGINAL_TUPLE_WORD: usize = offset_of!(FlowTuples, original) / 8;
+const TRANSLATED_TUPLE_WORD: usize = offset_of!(FlowTuples, translated) / 8;
 
-/// A segment of client `n`; gives where the backend sees it come from.
+/// Sends a segment from client `n` to the NAT backend. Returns the SNAT source that the backend
+/// sees.
 #[track_caller]
-fn sent(world: &mut World, n: u16, flags: u8) -> String {
-    world.goes_by_nat(Xdp, &V4.segment(n, flags), REMOTE)
+fn send_client_segment(node: &mut TestNode, n: u16, flags: u8) -> String {
+    node.assert_nat_forward(Xdp, &V4.tcp_to_vip(n, flags), REMOTE)
 }
 
-/// The backend's segment to whom it sees as `source`, which is client `n`.
+/// Sends the backend's segment to the SNAT address `source`, and asserts that it reaches client
+/// `n`.
 #[track_caller]
-fn answered(world: &mut World, source: &str, n: u16, flags: u8) {
-    world.answers(tcp(REMOTE, source, flags), WEB, &V4.client(n));
+fn send_backend_segment(node: &mut TestNode, source: &str, n: u16, flags: u8) {
+    node.assert_nat_reply(tcp(REMOTE, source, flags), WEB_VIP, &V4.client_addr(n));
 }
 
-/// Opens a connection, which each side has said something of; gives what the backend takes for its
-/// client.
+/// Establishes a NAT connection for client `n`, with an ACK in each direction. Returns the SNAT
+/// source that the backend sees.
 #[track_caller]
-pub(crate) fn connect(world: &mut World, n: u16) -> String {
-    let source = sent(world, n, SYN);
-    answered(world, &source, n, SYN | ACK);
-    assert_eq!(sent(world, n, ACK), source);
-    answered(world, &source, n, ACK);
+pub(crate) fn establish_nat_flow(node: &mut TestNode, n: u16) -> String {
+    let source = send_client_segment(node, n, SYN);
+    send_backend_segment(node, &source, n, SYN | ACK);
+    assert_eq!(send_client_segment(node, n, ACK), source);
+    send_backend_segment(node, &source, n, ACK);
     source
 }
 
-/// Changes what is not empty in a table of flows.
-fn edit<const WORDS: usize>(world: &World, map: &str, change: impl Fn(&mut [u64; WORDS])) {
-    let mut table: Array<_, [u64; WORDS]> = world.datapath.map(map);
+/// Applies `change` to every non-zero value of the array map `map`.
+fn edit_nonzero_values<const WORDS: usize>(
+    node: &TestNode,
+    map: &str,
+    change: impl Fn(&mut [u64; WORDS]),
+) {
+    let mut table: Array<_, [u64; WORDS]> = node.datapath.open_map(map);
     for index in 0..table.len() {
         let mut entry = table.get(&index, 0).unwrap();
-        if entry.iter().any(|&it| it != 0) {
+        if entry.iter().any(|&word| word != 0) {
             change(&mut entry);
             table.set(index, entry, 0).unwrap();
         }
     }
 }
 
-/// Has all flows been silent for so many ticks more.
-fn were_silent(world: &World, ticks: u64) {
-    edit::<{ Bucket::WORDS }>(world, "FLOWS", |cells| {
-        for cell in cells.chunks_mut(2).filter(|cell| cell[0] != 0) {
-            cell[1] = cell[1].wrapping_sub(ticks << 40);
+/// Ages all flow entries, as if they had been idle for `ticks` more clock ticks.
+fn age_flow_entries(node: &TestNode, ticks: u64) {
+    edit_nonzero_values::<{ FlowBucket::WORDS }>(node, "FLOWS", |bucket| {
+        for entry in bucket.chunks_mut(2).filter(|entry| entry[0] != 0) {
+            entry[1] = entry[1].wrapping_sub(ticks << 40);
         }
     });
 }
 
-/// Two addresses that are looked for at one place, which of one network hardly any are.
-fn sharing() -> [IpAddr; 2] {
+/// Returns two SNAT addresses that hash to the same index of the SNAT address cache. Addresses of
+/// one subnet rarely do.
+fn colliding_snat_addresses() -> [IpAddr; 2] {
     let first = IpAddr::from([192, 168, 56, 50]);
-    let place = |ip: IpAddr| flow::source(&ip.into());
-    let mut others = (1..=250).map(|last| IpAddr::from([192, 168, 57, last]));
-    let second = others.find(|&other| place(other) == place(first));
+    let cache_index = |ip: IpAddr| flow::snat_addr_index(&ip.into());
+    let mut candidates = (1..=250).map(|last_octet| IpAddr::from([192, 168, 57, last_octet]));
+    let second = candidates.find(|&candidate| cache_index(candidate) == cache_index(first));
     [
         first,
-        second.expect("250 addresses have most of 255 places"),
+        second.expect("250 addresses cover most of the 255 cache indices"),
     ]
 }
 
-pub(crate) fn cases() {
-    case("known: a packet by nat goes by its own cell alone").holds(|| {
-        let mut world = V4.world(&[REMOTE]);
-        let source = connect(&mut world, 0);
-        let spoil = |world: &World, word: usize| {
-            edit::<ENDS>(world, "ENDS", |ends| ends[word] ^= 1 << 40);
-        };
-        // The dry run goes by this, on the long way.
-        spoil(&world, TO);
-        let out = world.run(&V4.segment(0, ACK));
-        assert_eq!(endpoints(&out), (source.clone(), REMOTE.to_owned()));
-        // As it was.
-        spoil(&world, TO);
-        spoil(&world, FROM);
-        answered(&mut world, &source, 0, ACK);
-    });
-    case("known: a backend's packet keeps its flow fresh once none has for a while").holds(|| {
-        let mut world = V4.world(&[REMOTE]);
-        let source = connect(&mut world, 0);
-        let expires = |world: &World| {
-            let records = world.datapath.records();
-            records.iter().next().expect("a flow").flow.expires
-        };
-        let whole = expires(&world);
-        were_silent(&world, 80_000);
-        for _ in 0..2 {
-            answered(&mut world, &source, 0, ACK);
-            assert_eq!(expires(&world), whole - 80_000, "its cell is let alone");
-        }
-        edit::<{ ReplyBucket::WORDS }>(&world, "REPLIES", |bucket| {
-            let marks = bucket.iter_mut().take(WAYS as usize);
-            for mark in marks.filter(|mark| **mark != 0) {
-                // Of a machine that has just started it is less.
-                let until = (*mark as u32).wrapping_sub(100) & flow::TICK;
-                *mark = *mark & Cell::MARK | u64::from(until);
+pub(crate) fn register_tests() {
+    case("NAT fast path: packets are forwarded without reading the flow tuples map").register(
+        || {
+            let mut node = V4.round_robin_node(&[REMOTE]);
+            let source = establish_nat_flow(&mut node, 0);
+            let toggle_corruption = |node: &TestNode, word: usize| {
+                edit_nonzero_values::<TUPLES_WORDS>(node, "ENDS", |tuples| tuples[word] ^= 1 << 40);
+            };
+            // Send without a dry run, because its slow path would read the corrupted tuple.
+            toggle_corruption(&node, TRANSLATED_TUPLE_WORD);
+            let out = node.run_xdp_unchecked(&V4.tcp_to_vip(0, ACK));
+            assert_eq!(src_and_dst(&out), (source.clone(), REMOTE.to_owned()));
+            // Undo the corruption.
+            toggle_corruption(&node, TRANSLATED_TUPLE_WORD);
+            toggle_corruption(&node, ORIGINAL_TUPLE_WORD);
+            send_backend_segment(&mut node, &source, 0, ACK);
+        },
+    );
+    case("NAT fast path: a reply refreshes its flow only once per refresh interval").register(
+        || {
+            let mut node = V4.round_robin_node(&[REMOTE]);
+            let source = establish_nat_flow(&mut node, 0);
+            let expires = |node: &TestNode| {
+                let records = node.datapath.open_flow_tables();
+                records.iter().next().expect("a flow").flow.expires
+            };
+            let initial_expiry = expires(&node);
+            age_flow_entries(&node, 80_000);
+            for _ in 0..2 {
+                send_backend_segment(&mut node, &source, 0, ACK);
+                assert_eq!(
+                    expires(&node),
+                    initial_expiry - 80_000,
+                    "the flow entry must not be refreshed yet"
+                );
             }
-        });
-        answered(&mut world, &source, 0, ACK);
-        let after = expires(&world);
-        assert!(
-            (whole..whole + 60).contains(&after),
-            "{whole}, then {after}"
-        );
-    });
-    case("known: a flow that is half open counts for a minute and no longer").holds(|| {
-        for (silent, verdict) in [(55, ForwardLocal), (62, RefusedReset)] {
-            let mut world = V4.world(&[POD]);
-            world.delivers(&V4.segment(0, SYN), POD);
-            were_silent(&world, silent);
-            world.send(Xdp, &V4.segment(0, ACK), verdict);
+            edit_nonzero_values::<{ ReplyBucket::WORDS }>(&node, "REPLIES", |bucket| {
+                let fingerprints = bucket.iter_mut().take(WAYS as usize);
+                for fingerprint in fingerprints.filter(|fingerprint| **fingerprint != 0) {
+                    // The subtraction wraps on a machine that has just booted.
+                    let until = (*fingerprint as u32).wrapping_sub(100) & flow::TICK_MASK;
+                    *fingerprint = *fingerprint & RawEntry::FINGERPRINT_MASK | u64::from(until);
+                }
+            });
+            send_backend_segment(&mut node, &source, 0, ACK);
+            let after = expires(&node);
+            assert!(
+                (initial_expiry..initial_expiry + 60).contains(&after),
+                "{initial_expiry}, then {after}"
+            );
+        },
+    );
+    case("a half-open flow expires after one minute").register(|| {
+        for (idle_ticks, verdict) in [(55, ForwardLocal), (62, RefusedReset)] {
+            let mut node = V4.round_robin_node(&[POD]);
+            node.assert_dnat_to_pod(&V4.tcp_to_vip(0, SYN), POD);
+            age_flow_entries(&node, idle_ticks);
+            node.assert_verdict(Xdp, &V4.tcp_to_vip(0, ACK), verdict);
         }
     });
-    case("known: a source that shares another's place has flows of its own").holds(|| {
-        let own = sharing().map(|addr| Snat::shared(addr, DEFAULT_SNAT_PORTS));
-        let services = [service(&[WEB], &[REMOTE])];
-        let mut world = World::with_snat(&services, own[0].clone());
-        let first = connect(&mut world, 0);
-        world.snat_from(own[1].clone());
-        world.change(&services);
-        let second = connect(&mut world, 1);
-        assert_eq!([&first, &second].map(|it| addr(it).ip()), sharing());
-        for _ in 0..2 {
-            assert_eq!(sent(&mut world, 0, ACK), first);
-            assert_eq!(sent(&mut world, 1, ACK), second);
-        }
-        answered(&mut world, &second, 1, ACK);
-    });
-    case("nat: no SYN-ACK, sent again or forged, takes a connection's replies away").holds(|| {
-        let mut world = V4.world(&[REMOTE]);
-        let source = connect(&mut world, 0);
-        // A backend that has not got that sends again; and one that has ended its side
-        // opens nothing by a port that nobody but the flow knows.
-        sent(&mut world, 0, FIN | ACK);
+    case("NAT fast path: SNAT addresses that collide in the cache keep separate flows").register(
+        || {
+            let snat_sources =
+                colliding_snat_addresses().map(|addr| Snat::shared(addr, DEFAULT_SNAT_PORTS));
+            let services = [rr_service(&[WEB_VIP], &[REMOTE])];
+            let mut node = TestNode::with_snat(&services, snat_sources[0].clone());
+            let first = establish_nat_flow(&mut node, 0);
+            node.set_snat_source(snat_sources[1].clone());
+            node.set_services(&services);
+            let second = establish_nat_flow(&mut node, 1);
+            assert_eq!(
+                [&first, &second].map(|source| parse_addr(source).ip()),
+                colliding_snat_addresses()
+            );
+            for _ in 0..2 {
+                assert_eq!(send_client_segment(&mut node, 0, ACK), first);
+                assert_eq!(send_client_segment(&mut node, 1, ACK), second);
+            }
+            send_backend_segment(&mut node, &second, 1, ACK);
+        },
+    );
+    case("NAT: a retransmitted or forged SYN-ACK does not break a flow's replies").register(|| {
+        let mut node = V4.round_robin_node(&[REMOTE]);
+        let source = establish_nat_flow(&mut node, 0);
+        // A backend retransmits its SYN-ACK if it missed the ACK. Even after a FIN, a SYN-ACK to
+        // the SNAT port can only belong to this flow.
+        send_client_segment(&mut node, 0, FIN | ACK);
         for flags in [SYN | ACK, ACK, FIN | ACK, SYN | ACK, ACK] {
-            answered(&mut world, &source, 0, flags);
+            send_backend_segment(&mut node, &source, 0, flags);
         }
     });
 }

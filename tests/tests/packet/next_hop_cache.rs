@@ -1,47 +1,56 @@
-//! Next hops that are not looked up for every packet.
+//! Tests the invalidation of the next-hop cache, which avoids a FIB lookup for every packet.
 
 use std::{thread::sleep, time::Duration};
 
-use crate::{common::node::is_at, nat_fast_path::connect, prelude::*};
+use crate::{common::node::set_static_neighbour, nat_fast_path::establish_nat_flow, prelude::*};
 
-/// Longer than what was looked up counts without an agent: 256 ticks of 10 ms at most.
-const FORGOTTEN: Duration = Duration::from_millis(2700);
+/// Time after which a cached next hop has expired without the agent's help. An entry lasts at most
+/// 256 jiffies of up to 10 ms each.
+const CACHE_EXPIRY: Duration = Duration::from_millis(2700);
 
-/// A neighbour moves and is told of, then moves back and is not; `goes_to` shows where packets go.
-fn moves(mut world: World, neighbour: &str, mac: [u8; 6], goes_to: impl Fn(&mut World, [u8; 6])) {
-    let other = [2, 0, 0, 0, 0, 0x68];
-    let is_at = |mac| is_at(neighbour.parse().unwrap(), mac, "uplink");
-    goes_to(&mut world, mac);
-    is_at(other);
-    world.datapath.forget_hops();
-    goes_to(&mut world, other);
-    is_at(mac);
-    sleep(FORGOTTEN);
-    goes_to(&mut world, mac);
+/// Changes a neighbour's MAC address twice: first with a cache invalidation, then waiting for
+/// expiry instead. After each change, `assert_sent_to` checks the destination MAC of packets.
+fn assert_follows_mac_change(
+    mut node: TestNode,
+    neighbour: &str,
+    mac: [u8; 6],
+    assert_sent_to: impl Fn(&mut TestNode, [u8; 6]),
+) {
+    let new_mac = [2, 0, 0, 0, 0, 0x68];
+    let set_neighbour_mac = |mac| set_static_neighbour(neighbour.parse().unwrap(), mac, "uplink");
+    assert_sent_to(&mut node, mac);
+    set_neighbour_mac(new_mac);
+    node.datapath.invalidate_next_hops();
+    assert_sent_to(&mut node, new_mac);
+    set_neighbour_mac(mac);
+    sleep(CACHE_EXPIRY);
+    assert_sent_to(&mut node, mac);
 }
 
-pub(crate) fn cases() {
-    case("dsr: packets follow a node whose link address changes").holds(|| {
-        in_own_network(|| {
-            for side in SIDES {
-                let world = World::new(&[maglev(&[side.vip], &side.there[..1])]).settled();
-                moves(world, "192.168.56.102", REMOTE_MAC, |world, mac| {
-                    for packet in [SYN, ACK].map(|flags| side.segment(0, flags)) {
-                        let out = packet.clone().link(FROM_HERE, mac);
-                        world.expect(Xdp, &packet, ForwardDsr, &out);
+pub(crate) fn register_tests() {
+    case("DSR: packets go to a backend node's new MAC address after it changes").register(|| {
+        run_in_own_netns(|| {
+            for family in FAMILIES {
+                let node =
+                    TestNode::new(&[maglev_service(&[family.vip], &family.remote_pods[..1])])
+                        .after_drain_window();
+                assert_follows_mac_change(node, "192.168.56.102", REMOTE_MAC, |node, mac| {
+                    for packet in [SYN, ACK].map(|flags| family.tcp_to_vip(0, flags)) {
+                        let out = packet.clone().with_macs(OWN_DSR_MAC, mac);
+                        node.assert_output(Xdp, &packet, ForwardDsr, &out);
                     }
                 });
             }
         });
     });
-    case("nat: replies follow a client whose link address changes").holds(|| {
-        in_own_network(|| {
-            let mut world = V4.world(&[REMOTE]);
-            let source = connect(&mut world, 0);
-            let reply = tcp(REMOTE, &source, ACK).link(REMOTE_MAC, NODE_MAC);
-            moves(world, "192.168.56.1", CLIENT_MAC, |world, mac| {
+    case("NAT: replies go to a client's new MAC address after it changes").register(|| {
+        run_in_own_netns(|| {
+            let mut node = V4.round_robin_node(&[REMOTE]);
+            let source = establish_nat_flow(&mut node, 0);
+            let reply = tcp(REMOTE, &source, ACK).with_macs(REMOTE_MAC, NODE_MAC);
+            assert_follows_mac_change(node, "192.168.56.1", CLIENT_MAC, |node, mac| {
                 for _ in 0..2 {
-                    assert_eq!(world.send(Xdp, &reply, ReplyNat)[..6], mac);
+                    assert_eq!(node.assert_verdict(Xdp, &reply, ReplyNat)[..6], mac);
                 }
             });
         });

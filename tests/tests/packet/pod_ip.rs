@@ -1,81 +1,102 @@
-//! Connections to and from backends that come by no frontend: they are left alone.
+//! Tests that connections to and from a backend's own pod IP, which use no frontend, are not
+//! translated.
 
 use crate::prelude::*;
 
-/// A client's segment to the first pod's own address, which passes as it is.
+/// Asserts that a segment from client `n` to the first pod's own IP passes `hook` unchanged.
 #[track_caller]
-fn passes(world: &mut World, hook: Hook, side: &Side, n: u16, flags: u8) {
-    let packet = side.segment(n, flags).to(side.pods[0]);
-    world.untouched(hook, &packet, NotOurs);
+fn assert_inbound_passes(node: &mut TestNode, hook: Hook, family: &FamilyAddrs, n: u16, flags: u8) {
+    let packet = family.tcp_to_vip(n, flags).with_dst(family.local_pods[0]);
+    node.assert_unchanged(hook, &packet, NotOurs);
 }
 
-/// What that pod sends to a client leaves as the pod's.
+/// Asserts that a segment from the first pod to client `n` leaves without reverse NAT.
 #[track_caller]
-fn left_alone(world: &mut World, side: &Side, n: u16, flags: u8) {
-    let packet = tcp(side.pods[0], &side.client(n), flags);
-    world.untouched(TcEgress, &packet.payload(b"HTTP/1.1 200"), NotOurs);
+fn assert_outbound_passes(node: &mut TestNode, family: &FamilyAddrs, n: u16, flags: u8) {
+    let packet = tcp(family.local_pods[0], &family.client_addr(n), flags);
+    node.assert_unchanged(TcEgress, &packet.with_payload(b"HTTP/1.1 200"), NotOurs);
 }
 
-fn world(side: &Side) -> World {
-    World::new(&side.maglev(&side.pods[..1])).settled()
+fn node_with_one_pod(family: &FamilyAddrs) -> TestNode {
+    TestNode::new(&family.maglev_services(&family.local_pods[..1])).after_drain_window()
 }
 
-pub(crate) fn cases() {
-    case("direct: a connection to a pod's own address stays as it is").holds(|| {
-        for side in SIDES {
-            let mut world = world(&side);
-            // TC sees it after XDP has.
-            let passes = |world: &mut World, flags| {
-                passes(world, Xdp, &side, 0, flags);
-                passes(world, TcIngress, &side, 0, flags);
+pub(crate) fn register_tests() {
+    case("pod IP: a connection to a backend's own address is not translated").register(|| {
+        for family in FAMILIES {
+            let mut node = node_with_one_pod(&family);
+            // An inbound packet passes XDP and then TC.
+            let assert_passes_both_hooks = |node: &mut TestNode, flags| {
+                assert_inbound_passes(node, Xdp, &family, 0, flags);
+                assert_inbound_passes(node, TcIngress, &family, 0, flags);
             };
-            passes(&mut world, SYN);
+            assert_passes_both_hooks(&mut node, SYN);
             for flags in [SYN | ACK, ACK | PSH, FIN | ACK] {
-                left_alone(&mut world, &side, 0, flags);
-                passes(&mut world, ACK);
+                assert_outbound_passes(&mut node, &family, 0, flags);
+                assert_passes_both_hooks(&mut node, ACK);
             }
-            assert_eq!((world.direct(), world.recorded()), (1, (0, 0)));
-            // Another client's is none of these.
-            world.served(&side.segment(1, SYN));
-            restored(&mut world, side.pods[0], &side.client(1), side.vip);
+            assert_eq!(
+                (node.pod_ip_flow_count(), node.flow_and_reply_counts()),
+                (1, (0, 0))
+            );
+            // Replies to another client, which uses the VIP, still get reverse NAT.
+            node.send_and_get_backend(&family.tcp_to_vip(1, SYN));
+            assert_replies_from_frontend(
+                &mut node,
+                family.local_pods[0],
+                &family.client_addr(1),
+                family.vip,
+            );
         }
     });
-    case("direct: what XDP sent to the pod is not taken for one where TC sees it").holds(|| {
-        for side in SIDES {
-            let mut world = world(&side);
-            for flags in [SYN, ACK] {
-                world.serves(&side.segment(0, flags), side.pods[0]);
-                passes(&mut world, TcIngress, &side, 0, flags);
+    case("pod IP: TC does not mistake a packet translated by XDP for a pod IP flow").register(
+        || {
+            for family in FAMILIES {
+                let mut node = node_with_one_pod(&family);
+                for flags in [SYN, ACK] {
+                    node.assert_backend(&family.tcp_to_vip(0, flags), family.local_pods[0]);
+                    assert_inbound_passes(&mut node, TcIngress, &family, 0, flags);
+                }
+                assert_eq!(node.pod_ip_flow_count(), 0);
+                assert_replies_from_frontend(
+                    &mut node,
+                    family.local_pods[0],
+                    &family.client_addr(0),
+                    family.vip,
+                );
             }
-            assert_eq!(world.direct(), 0);
-            restored(&mut world, side.pods[0], &side.client(0), side.vip);
-        }
-    });
-    case("direct: by the ports of one that is over the VIP may be reached").holds(|| {
-        for side in SIDES {
-            let (mut world, pod) = (world(&side), side.pods[0]);
-            passes(&mut world, Xdp, &side, 0, SYN);
-            left_alone(&mut world, &side, 0, SYN | ACK);
-            by_another_port(&mut world, &side.segment(0, SYN));
-            // It goes on as it was.
-            passes(&mut world, Xdp, &side, 0, ACK);
-            passes(&mut world, Xdp, &side, 0, RST);
-            assert_eq!(world.direct(), 1);
-            world.direct_were_silent(20);
-            by_another_port(&mut world, &side.segment(0, ACK));
-            world.served(&side.segment(0, RST));
-            world.serves(&side.segment(0, SYN), pod);
-            assert_eq!(world.direct(), 0, "a SYN by the VIP forgets it");
-            restored(&mut world, pod, &side.client(0), side.vip);
-        }
-    });
-    case("direct: a sweep forgets those that are over or were silent for a day").holds(|| {
-        let mut world = world(&V4);
+        },
+    );
+    case("pod IP: a VIP connection reuses a pod IP flow's port only after that flow has ended")
+        .register(|| {
+            for family in FAMILIES {
+                let (mut node, pod) = (node_with_one_pod(&family), family.local_pods[0]);
+                assert_inbound_passes(&mut node, Xdp, &family, 0, SYN);
+                assert_outbound_passes(&mut node, &family, 0, SYN | ACK);
+                assert_port_translated_flow(&mut node, &family.tcp_to_vip(0, SYN));
+                // The pod IP connection is unaffected.
+                assert_inbound_passes(&mut node, Xdp, &family, 0, ACK);
+                assert_inbound_passes(&mut node, Xdp, &family, 0, RST);
+                assert_eq!(node.pod_ip_flow_count(), 1);
+                node.age_pod_ip_flows(20);
+                assert_port_translated_flow(&mut node, &family.tcp_to_vip(0, ACK));
+                node.send_and_get_backend(&family.tcp_to_vip(0, RST));
+                node.assert_backend(&family.tcp_to_vip(0, SYN), pod);
+                assert_eq!(
+                    node.pod_ip_flow_count(),
+                    0,
+                    "a SYN to the VIP removes the ended pod IP flow"
+                );
+                assert_replies_from_frontend(&mut node, pod, &family.client_addr(0), family.vip);
+            }
+        });
+    case("pod IP: a sweep removes flows that have ended or were idle for a day").register(|| {
+        let mut node = node_with_one_pod(&V4);
         for n in 0..5 {
-            passes(&mut world, Xdp, &V4, n, SYN);
+            assert_inbound_passes(&mut node, Xdp, &V4, n, SYN);
         }
-        // The last one gets no answer, the one before is reset, and one more is ended, of which
-        // the last acknowledgement comes after that.
+        // Flow 4 never completes its handshake and flow 3 is reset. Flow 2 sends a FIN, followed by
+        // a final ACK.
         for (n, flags) in [
             (0, ACK),
             (1, ACK),
@@ -85,76 +106,90 @@ pub(crate) fn cases() {
             (2, FIN | ACK),
             (2, ACK),
         ] {
-            passes(&mut world, Xdp, &V4, n, flags);
+            assert_inbound_passes(&mut node, Xdp, &V4, n, flags);
         }
-        for (silent, left, why) in [
-            (0, 5, "all are there"),
-            (20, 4, "the reset one is gone"),
-            (50, 3, "and the one that never got an answer"),
-            (3_500, 3, "one ended, but its backend may go on"),
-            (200, 2, "and is gone by now"),
-            (80_000, 2, "the others have a day"),
+        for (idle_ticks, remaining, reason) in [
+            (0, 5, "no flow has expired"),
+            (20, 4, "the reset flow has expired"),
+            (50, 3, "the half-open flow has expired"),
+            (3_500, 3, "the half-closed flow remains"),
+            (200, 2, "the half-closed flow has expired"),
+            (80_000, 2, "established flows last a day"),
         ] {
-            world.direct_were_silent(silent);
-            world.sweep();
-            assert_eq!(world.direct(), left, "{why}");
+            node.age_pod_ip_flows(idle_ticks);
+            node.sweep_flows();
+            assert_eq!(node.pod_ip_flow_count(), remaining, "{reason}");
         }
-        left_alone(&mut world, &V4, 0, ACK);
-        passes(&mut world, Xdp, &V4, 0, ACK);
-        world.direct_were_silent(30_000);
-        world.sweep();
-        assert_eq!(world.direct(), 1, "it has sent something since");
-        left_alone(&mut world, &V4, 0, ACK);
+        assert_outbound_passes(&mut node, &V4, 0, ACK);
+        assert_inbound_passes(&mut node, Xdp, &V4, 0, ACK);
+        node.age_pod_ip_flows(30_000);
+        node.sweep_flows();
+        assert_eq!(
+            node.pod_ip_flow_count(),
+            1,
+            "only the recently active flow remains"
+        );
+        assert_outbound_passes(&mut node, &V4, 0, ACK);
     });
-    case("direct: a pod may open connections from the port that it serves").holds(|| {
-        for side in SIDES {
-            let mut world = world(&side);
-            for flags in [SYN, ACK, ACK | PSH, FIN | ACK] {
-                left_alone(&mut world, &side, 7, flags);
-                passes(&mut world, Xdp, &side, 7, ACK);
+    case("pod IP: a connection that a pod opens from its service port is untouched").register(
+        || {
+            for family in FAMILIES {
+                let mut node = node_with_one_pod(&family);
+                for flags in [SYN, ACK, ACK | PSH, FIN | ACK] {
+                    assert_outbound_passes(&mut node, &family, 7, flags);
+                    assert_inbound_passes(&mut node, Xdp, &family, 7, ACK);
+                }
+                assert_eq!(
+                    (node.pod_ip_flow_count(), node.flow_and_reply_counts()),
+                    (1, (0, 0))
+                );
             }
-            assert_eq!((world.direct(), world.recorded()), (1, (0, 0)));
-        }
-    });
-    case("direct: connections from before there was a service are left alone").holds(|| {
-        for side in SIDES {
-            let (mut world, pod) = (World::new(&[]), side.pods[0]);
-            passes(&mut world, Xdp, &side, 0, ACK);
-            left_alone(&mut world, &side, 0, ACK);
-            world.change(&side.maglev(&[pod]));
-            // Nothing has been seen of it yet, but this is the window to wait in.
-            left_alone(&mut world, &side, 0, ACK | PSH);
-            // By then it is known, if its client says anything.
-            passes(&mut world, Xdp, &side, 0, ACK);
-            // New ones by the VIP are restored to that, and recorded in the window alone.
+        },
+    );
+    case("pod IP: connections that predate the service are not translated").register(|| {
+        for family in FAMILIES {
+            let (mut node, pod) = (TestNode::new(&[]), family.local_pods[0]);
+            assert_inbound_passes(&mut node, Xdp, &family, 0, ACK);
+            assert_outbound_passes(&mut node, &family, 0, ACK);
+            node.set_services(&family.maglev_services(&[pod]));
+            // The flow is not tracked yet, but stateless reverse NAT is off during the drain
+            // window.
+            assert_outbound_passes(&mut node, &family, 0, ACK | PSH);
+            // A packet from the client during the window makes the flow tracked.
+            assert_inbound_passes(&mut node, Xdp, &family, 0, ACK);
+            // New connections to the VIP get reverse NAT. They need a flow entry only during the
+            // window.
             for n in [1, 2] {
-                left_alone(&mut world, &side, 0, ACK | PSH);
-                world.served(&side.segment(n, SYN));
-                restored(&mut world, pod, &side.client(n), side.vip);
-                assert_eq!(world.recorded(), (1, 1));
-                world.window_passes();
+                assert_outbound_passes(&mut node, &family, 0, ACK | PSH);
+                node.send_and_get_backend(&family.tcp_to_vip(n, SYN));
+                assert_replies_from_frontend(&mut node, pod, &family.client_addr(n), family.vip);
+                assert_eq!(node.flow_and_reply_counts(), (1, 1));
+                node.end_drain_window();
             }
         }
     });
-    case("direct: only TCP to a backend's own port is noted, and not by a dry run").holds(|| {
-        let services = [WEB, &format!("{WEB}/udp")].map(|vip| maglev(&[vip], &[POD]));
-        let mut world = World::new(&services).settled();
-        for packet in [
-            tcp(CLIENT, "10.244.1.2:3001", SYN),
-            tcp(CLIENT, "10.244.1.3:3000", SYN),
-            udp(CLIENT, POD, b"query"),
-        ] {
-            world.untouched(Xdp, &packet, NotOurs);
-        }
-        assert_eq!(world.direct(), 0);
-        let (ingress, packet) = (world.ingress, tcp(CLIENT, POD, SYN).bytes());
-        let told = world.datapath.explain_frame(&packet, ingress).unwrap();
-        assert_eq!((told.verdict, world.direct()), (NotOurs, 0));
-        // Nor does it forget.
-        passes(&mut world, Xdp, &V4, 0, SYN);
-        world.would_serve(&V4.segment(0, SYN));
-        assert_eq!(world.direct(), 1);
-        // From the port of no service, the pod is nobody's backend.
-        world.untouched(TcEgress, &tcp("10.244.1.2:3001", CLIENT, ACK), NotOurs);
-    });
+    case("pod IP: only TCP to a backend's port is tracked, and never by a dry run").register(
+        || {
+            let services =
+                [WEB_VIP, &format!("{WEB_VIP}/udp")].map(|vip| maglev_service(&[vip], &[POD]));
+            let mut node = TestNode::new(&services).after_drain_window();
+            for packet in [
+                tcp(CLIENT, "10.244.1.2:3001", SYN),
+                tcp(CLIENT, "10.244.1.3:3000", SYN),
+                udp(CLIENT, POD, b"query"),
+            ] {
+                node.assert_unchanged(Xdp, &packet, NotOurs);
+            }
+            assert_eq!(node.pod_ip_flow_count(), 0);
+            let (ingress, packet) = (node.ingress_ifindex, tcp(CLIENT, POD, SYN).to_bytes());
+            let explained = node.datapath.explain_frame(&packet, ingress).unwrap();
+            assert_eq!((explained.verdict, node.pod_ip_flow_count()), (NotOurs, 0));
+            // A dry run does not remove a pod IP flow either.
+            assert_inbound_passes(&mut node, Xdp, &V4, 0, SYN);
+            node.dry_run_backend(&V4.tcp_to_vip(0, SYN));
+            assert_eq!(node.pod_ip_flow_count(), 1);
+            // Packets from a pod's port that belongs to no service are not translated.
+            node.assert_unchanged(TcEgress, &tcp("10.244.1.2:3001", CLIENT, ACK), NotOurs);
+        },
+    );
 }

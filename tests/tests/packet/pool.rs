@@ -1,8 +1,8 @@
-//! Loaded datapaths that the cases share, one case after the other.
+//! A pool of loaded datapaths that tests reuse, one test at a time.
 //!
-//! The verifier walks 400,000 instructions to load one, which takes seconds where
-//! the processor is emulated. So a case hands its datapath on, and the next one finds it
-//! as if it were new: every map of its programs is emptied. One that failed is not.
+//! The verifier processes 400,000 instructions to load a datapath, which takes seconds on an
+//! emulated CPU. A test therefore returns its datapath to the pool, and all maps are cleared before
+//! the next test uses it. The datapath of a failed test is discarded.
 
 use std::{
     fs,
@@ -18,61 +18,71 @@ use std::{
 
 use aya::maps::{Map, MapData, MapError, MapInfo, PerCpuArray, PerCpuValues};
 use lb_common::config::REFUSALS_PER_SECOND;
-use lb_node::datapath::{Datapath, GoneFlows, Options, Records};
+use lb_node::datapath::{Datapath, FlowTables, Options, RemovedBackendPolicy};
 
-use crate::{clear_maps, common::program::Pins};
+use crate::{clear_maps, common::program::PinDir};
 
-static FREE: Mutex<Vec<Loaded>> = Mutex::new(Vec::new());
+static IDLE_DATAPATHS: Mutex<Vec<LoadedDatapath>> = Mutex::new(Vec::new());
 
-/// A datapath and its pins, which go with it.
-struct Loaded {
+/// A loaded datapath with its options and its pin directory, which is removed on drop.
+struct LoadedDatapath {
     datapath: Datapath,
     options: Options,
-    pins: Pins,
+    pins: PinDir,
 }
 
-/// A datapath for one case. It goes back to the pool, unless the case fails.
-pub(crate) struct Lease(Option<Loaded>);
+/// A datapath that one test has borrowed. Dropping it returns it to the pool, unless the test has
+/// panicked.
+pub(crate) struct PooledDatapath(Option<LoadedDatapath>);
 
-/// Flows that those of most cases have room for. All of it is looked through for each packet.
-pub(crate) const MANY: u32 = 1 << 11;
+/// Flow table size for most tests. It is small because the whole table is scanned for every test
+/// packet.
+pub(crate) const DEFAULT_MAX_FLOWS: u32 = 1 << 11;
 
-/// An empty datapath that treats flows of gone backends so and has room for `max_flows`, out of
-/// the pool or newly loaded.
-pub(crate) fn take(gone_flows: GoneFlows, max_flows: u32) -> Lease {
-    let mut free = FREE.lock().unwrap_or_else(PoisonError::into_inner);
-    let at = free
-        .iter()
-        .position(|it| (it.options.gone_flows, it.options.max_flows) == (gone_flows, max_flows));
-    let found = at.map(|at| free.swap_remove(at));
-    drop(free);
+/// Returns a datapath with empty maps and the given options. Reuses one from the pool if possible,
+/// and otherwise loads a new one.
+pub(crate) fn acquire_datapath(gone_flows: RemovedBackendPolicy, max_flows: u32) -> PooledDatapath {
+    let mut idle = IDLE_DATAPATHS
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner);
+    let index = idle.iter().position(|loaded| {
+        (
+            loaded.options.removed_backend_policy,
+            loaded.options.max_flows,
+        ) == (gone_flows, max_flows)
+    });
+    let found = index.map(|index| idle.swap_remove(index));
+    drop(idle);
     let loaded = match found {
         Some(mut loaded) => {
-            loaded.empty();
+            loaded.reset();
             loaded
         }
-        None => Loaded::new(gone_flows, max_flows),
+        None => LoadedDatapath::new(gone_flows, max_flows),
     };
-    Lease(Some(loaded))
+    PooledDatapath(Some(loaded))
 }
 
-/// Removes all that is in the pool, with its pins.
-pub(crate) fn drain() {
-    FREE.lock().unwrap_or_else(PoisonError::into_inner).clear();
+/// Unloads all pooled datapaths and removes their pins.
+pub(crate) fn unload_all() {
+    IDLE_DATAPATHS
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .clear();
 }
 
-// === impl Loaded ===
+// === impl LoadedDatapath ===
 
-impl Loaded {
-    fn new(gone_flows: GoneFlows, max_flows: u32) -> Self {
-        static NEXT: AtomicU32 = AtomicU32::new(0);
-        // Before anything is pinned: what fails to load leaves its maps there.
-        let pins = Pins::new("packet", NEXT.fetch_add(1, Ordering::Relaxed));
+impl LoadedDatapath {
+    fn new(gone_flows: RemovedBackendPolicy, max_flows: u32) -> Self {
+        static NEXT_ID: AtomicU32 = AtomicU32::new(0);
+        // Create the cleanup guard first, because a failed load leaves its maps pinned.
+        let pins = PinDir::new("packet", NEXT_ID.fetch_add(1, Ordering::Relaxed));
         let options = Options {
             pin_dir: pins.0.clone(),
             max_flows,
-            gone_flows,
-            // Ended by the cases, when it suits them.
+            removed_backend_policy: gone_flows,
+            // Tests end the drain window explicitly.
             drain_window: Duration::ZERO,
             ..Options::default()
         };
@@ -83,95 +93,101 @@ impl Loaded {
         }
     }
 
-    /// Makes it what a newly loaded one is.
-    fn empty(&mut self) {
-        for map in self.maps() {
-            clear_maps::empty(&map);
+    /// Resets the datapath to its freshly loaded state by clearing all maps.
+    fn reset(&mut self) {
+        for map in self.all_maps() {
+            clear_maps::clear_map(&map);
         }
-        self.datapath.start_over();
-        assert_eq!(self.datapath.verdicts().unwrap(), [], "after emptying");
-        let (flows, _) = self.datapath.flows(1).unwrap();
-        assert!(flows.is_empty(), "flows after emptying");
+        self.datapath.reset_cached_state();
+        assert_eq!(
+            self.datapath.verdict_counts().unwrap(),
+            [],
+            "verdict counters remain after the reset"
+        );
+        let (flows, _) = self.datapath.list_flows(1).unwrap();
+        assert!(flows.is_empty(), "flows remain after the reset");
     }
 
-    /// All maps of the programs, pinned or not.
-    fn maps(&self) -> Vec<MapInfo> {
-        let entries = fs::read_dir(self.pins.maps()).unwrap();
+    /// Returns all maps that the datapath's programs use, pinned or not.
+    fn all_maps(&self) -> Vec<MapInfo> {
+        let entries = fs::read_dir(self.pins.maps_dir()).unwrap();
         let pins: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
         clear_maps::maps_of_programs_that_use(&pins)
     }
 }
 
-// === impl Lease ===
+// === impl PooledDatapath ===
 
-impl Lease {
-    /// Opens it anew over its pinned maps, as an agent does that restarts, after something has
-    /// happened to them or to its options.
-    pub(crate) fn reopen_after(mut self, happens: impl FnOnce(&Path, &mut Options)) -> Self {
-        let Loaded {
+impl PooledDatapath {
+    /// Simulates an agent restart: closes the datapath, lets `modify` change the pinned maps or the
+    /// options, and opens the datapath again.
+    pub(crate) fn reopen_after(mut self, modify: impl FnOnce(&Path, &mut Options)) -> Self {
+        let LoadedDatapath {
             datapath,
             mut options,
             pins,
         } = self.0.take().unwrap();
         drop(datapath);
-        happens(&pins.maps(), &mut options);
-        Self(Some(Loaded {
+        modify(&pins.maps_dir(), &mut options);
+        Self(Some(LoadedDatapath {
             datapath: Datapath::open(lb_object::OBJECT, options.clone()).unwrap(),
             options,
             pins,
         }))
     }
 
-    fn loaded(&self) -> &Loaded {
+    fn loaded_datapath(&self) -> &LoadedDatapath {
         self.0.as_ref().unwrap()
     }
 
-    /// The records of flows.
-    pub(crate) fn records(&self) -> Records {
-        Records::open(&self.loaded().pins.0).unwrap()
+    /// Opens the pinned flow tables.
+    pub(crate) fn open_flow_tables(&self) -> FlowTables {
+        FlowTables::open(&self.loaded_datapath().pins.0).unwrap()
     }
 
-    /// A pinned map.
-    pub(crate) fn map<M: TryFrom<Map, Error = MapError>>(&self, name: &str) -> M {
-        self.loaded().pins.map(name)
+    /// Opens the pinned map called `name`.
+    pub(crate) fn open_map<M: TryFrom<Map, Error = MapError>>(&self, name: &str) -> M {
+        self.loaded_datapath().pins.open_map(name)
     }
 
-    /// As though all but so many of the refusals that a CPU may send had been sent, in the second
-    /// of the last one: slow machines do not reach the limit by themselves.
-    pub(crate) fn leave_refusals(&self, left: u32) {
-        let mut maps = self.loaded().maps().into_iter();
-        let map = maps.find(|map| map.name_as_str() == Some("REFUSALS"));
+    /// Sets each CPU's rate limiter so that only `remaining` more refusals may be sent in the
+    /// second of the latest refusal. Slow machines would never reach the limit otherwise.
+    pub(crate) fn set_remaining_refusals(&self, remaining: u32) {
+        let mut maps = self.loaded_datapath().all_maps().into_iter();
+        let map = maps.find(|map| map.name_as_str() == Some("RATE_LIMITS"));
         let map = Map::from_map_data(MapData::from_id(map.unwrap().id()).unwrap()).unwrap();
         let mut sent: PerCpuArray<_, u64> = map.try_into().unwrap();
-        let by_cpu = sent.get(&0, 0).unwrap();
-        let second = by_cpu.iter().map(|sent| sent >> 32).max().unwrap();
-        let value = second << 32 | u64::from(REFUSALS_PER_SECOND - left);
-        let values = PerCpuValues::try_from(vec![value; by_cpu.len()]).unwrap();
+        let per_cpu = sent.get(&0, 0).unwrap();
+        let second = per_cpu.iter().map(|sent| sent >> 32).max().unwrap();
+        let value = second << 32 | u64::from(REFUSALS_PER_SECOND - remaining);
+        let values = PerCpuValues::try_from(vec![value; per_cpu.len()]).unwrap();
         sent.set(0, values, 0).unwrap();
     }
 }
 
-impl Deref for Lease {
+impl Deref for PooledDatapath {
     type Target = Datapath;
 
     fn deref(&self) -> &Datapath {
-        &self.loaded().datapath
+        &self.loaded_datapath().datapath
     }
 }
 
-impl DerefMut for Lease {
+impl DerefMut for PooledDatapath {
     fn deref_mut(&mut self) -> &mut Datapath {
         &mut self.0.as_mut().unwrap().datapath
     }
 }
 
-impl Drop for Lease {
+impl Drop for PooledDatapath {
     fn drop(&mut self) {
         if let Some(loaded) = self.0.take()
             && !thread::panicking()
         {
-            let mut free = FREE.lock().unwrap_or_else(PoisonError::into_inner);
-            free.push(loaded);
+            let mut idle = IDLE_DATAPATHS
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner);
+            idle.push(loaded);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What cases are written in.
+//! Common imports of the packet tests.
 
 pub(crate) use lb_common::{
     Hook::{self, *},

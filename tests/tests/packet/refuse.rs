@@ -1,93 +1,107 @@
-//! Answers of the balancer itself: refusals where nobody serves a client, and echo replies.
+//! Tests the responses that the load balancer generates itself: TCP RST and ICMP port unreachable
+//! when there is no backend, and echo replies.
 
 use lb_model::{Service, TrafficPolicy};
 
 use crate::prelude::*;
 
-/// The segment that refuses one of a client.
-fn reset(packet: &Packet, flags: u8, seq: u32, ack: u32) -> Packet {
+/// Returns the expected RST for a client's segment, with the given flags and sequence numbers.
+fn expected_reset(packet: &Packet, flags: u8, seq: u32, ack: u32) -> Packet {
     let (vip, client) = (packet.dst.to_string(), packet.src.to_string());
-    let mut reset = tcp(&vip, &client, 0).segment(flags, seq, ack);
-    reset.parts.tags = packet.parts.tags.clone();
-    reset.link(NODE_MAC, CLIENT_MAC)
+    let mut reset = tcp(&vip, &client, 0).with_tcp_header(flags, seq, ack);
+    reset.headers.vlan_tags = packet.headers.vlan_tags.clone();
+    reset.with_macs(NODE_MAC, CLIENT_MAC)
 }
 
-pub(crate) fn cases() {
-    case("TCP without a backend is refused with RST (RFC 9293)").holds(|| {
-        for side in SIDES {
-            let mut world = side.world(&[]);
-            for (flags, payload, occupied) in [
+pub(crate) fn register_tests() {
+    case("TCP to a service without backends is refused with an RST (RFC 9293)").register(|| {
+        for family in FAMILIES {
+            let mut node = family.round_robin_node(&[]);
+            for (flags, payload, sequence_len) in [
                 (SYN, &b""[..], 1),
                 (SYN, b"fast open", 10),
                 (SYN | FIN, b"", 2),
                 (0, b"null", 4),
                 (FIN | PSH, b"xmas", 5),
             ] {
-                let packet = side.segment(0, flags).payload(payload);
-                let reset = |packet: &Packet| reset(packet, RST | ACK, 0, SEQ + occupied);
+                let packet = family.tcp_to_vip(0, flags).with_payload(payload);
+                let reset =
+                    |packet: &Packet| expected_reset(packet, RST | ACK, 0, SEQ + sequence_len);
                 for hook in [Xdp, TcIngress] {
-                    world.expect(hook, &packet, RefusedReset, &reset(&packet));
+                    node.assert_output(hook, &packet, RefusedReset, &reset(&packet));
                 }
-                // Options and extension headers are not the answer's, tags are.
+                // The RST keeps the VLAN tags, but not IP options or extension headers.
                 for packet in [
-                    packet.clone().options(&[1; 40]).extended(),
-                    packet.clone().tagged(&[10]),
-                    packet.tagged(&[10, 20]),
+                    packet
+                        .clone()
+                        .with_ipv4_options(&[1; 40])
+                        .with_extension_headers(),
+                    packet.clone().with_vlan_tags(&[10]),
+                    packet.with_vlan_tags(&[10, 20]),
                 ] {
-                    world.expect(Xdp, &packet, RefusedReset, &reset(&packet));
+                    node.assert_output(Xdp, &packet, RefusedReset, &reset(&packet));
                 }
             }
             for flags in [ACK, ACK | PSH, ACK | FIN, SYN | ACK] {
-                let packet = side.segment(0, flags).payload(b"data");
-                let reset = reset(&packet, RST, ACK_NUMBER, 0);
-                world.expect(Xdp, &packet, RefusedReset, &reset);
+                let packet = family.tcp_to_vip(0, flags).with_payload(b"data");
+                let reset = expected_reset(&packet, RST, ACK_NUMBER, 0);
+                node.assert_output(Xdp, &packet, RefusedReset, &reset);
             }
         }
     });
-    case("UDP without a backend: port unreachable that quotes what it may").holds(|| {
-        for (side, hook) in SIDES
-            .iter()
-            .flat_map(|side| [(side, Xdp), (side, TcIngress)])
-        {
-            let mut world = side.world(&[]);
-            for length in [0, 1, 9, 1400] {
-                let query = udp(&side.client(0), side.vip, &vec![7; length]);
-                let mut queries = vec![
-                    query.clone(),
-                    query.clone().options(&[1; 4]).extended(),
-                    query.clone().options(&[1; 40]),
-                ];
-                if hook == Xdp {
-                    queries.extend([query.clone().tagged(&[10]), query.tagged(&[10, 20])]);
-                }
-                for query in queries {
-                    let answer = query.answered_with(IcmpError::PortUnreachable);
-                    world.expect(hook, &query, RefusedUnreachable, &answer);
+    case("UDP to a service without backends gets ICMP port unreachable with a quote").register(
+        || {
+            for (family, hook) in FAMILIES
+                .iter()
+                .flat_map(|family| [(family, Xdp), (family, TcIngress)])
+            {
+                let mut node = family.round_robin_node(&[]);
+                for length in [0, 1, 9, 1400] {
+                    let query = udp(&family.client_addr(0), family.vip, &vec![7; length]);
+                    let mut queries = vec![
+                        query.clone(),
+                        query
+                            .clone()
+                            .with_ipv4_options(&[1; 4])
+                            .with_extension_headers(),
+                        query.clone().with_ipv4_options(&[1; 40]),
+                    ];
+                    if hook == Xdp {
+                        queries.extend([
+                            query.clone().with_vlan_tags(&[10]),
+                            query.with_vlan_tags(&[10, 20]),
+                        ]);
+                    }
+                    for query in queries {
+                        let response = query.icmp_error_response(IcmpError::PortUnreachable);
+                        node.assert_output(hook, &query, RefusedUnreachable, &response);
+                    }
                 }
             }
-        }
-    });
-    case("policy Local: whom only other nodes may serve is not refused here").holds(|| {
-        for side in SIDES {
-            let udp_vip = format!("{}/udp", side.vip);
-            let services = |backends: &[&str]| {
-                [side.vip, &udp_vip].map(|vip| Service {
-                    external_policy: TrafficPolicy::Local,
-                    ..service(&[vip], backends)
-                })
-            };
-            let query = udp(&side.client(0), side.vip, b"query");
-            let mut world = World::new(&services(&[side.remote]));
-            world.untouched(Xdp, &side.segment(0, SYN), NotHere);
-            world.untouched(Xdp, &query, NotHere);
-            // What goes on has lost its backend, and is to know.
-            world.send(Xdp, &side.segment(0, ACK), RefusedReset);
-            world.change(&services(&[]));
-            world.send(Xdp, &side.segment(0, SYN), RefusedReset);
-            world.send(Xdp, &query, RefusedUnreachable);
-        }
-    });
-    case("an RST is never answered, nor what comes from no single host").holds(|| {
+        },
+    );
+    case("traffic policy Local: new flows are dropped, not refused, if only remote pods exist")
+        .register(|| {
+            for family in FAMILIES {
+                let udp_vip = format!("{}/udp", family.vip);
+                let services = |backends: &[&str]| {
+                    [family.vip, &udp_vip].map(|vip| Service {
+                        external_policy: TrafficPolicy::Local,
+                        ..rr_service(&[vip], backends)
+                    })
+                };
+                let query = udp(&family.client_addr(0), family.vip, b"query");
+                let mut node = TestNode::new(&services(&[family.remote_backend]));
+                node.assert_unchanged(Xdp, &family.tcp_to_vip(0, SYN), NotHere);
+                node.assert_unchanged(Xdp, &query, NotHere);
+                // An existing connection has lost its backend, so its client gets an RST.
+                node.assert_verdict(Xdp, &family.tcp_to_vip(0, ACK), RefusedReset);
+                node.set_services(&services(&[]));
+                node.assert_verdict(Xdp, &family.tcp_to_vip(0, SYN), RefusedReset);
+                node.assert_verdict(Xdp, &query, RefusedUnreachable);
+            }
+        });
+    case("no refusal is sent for an RST or to a source that is not a single host").register(|| {
         let v4 = [
             "224.0.0.5",
             "239.1.2.3",
@@ -95,59 +109,66 @@ pub(crate) fn cases() {
             "0.0.0.0",
             "127.0.0.1",
         ];
-        for (side, nobody) in [(V4, &v4[..]), (V6, &["ff02::1", "::", "::1"])] {
-            let mut world = side.world(&[]);
+        for (family, invalid_sources) in [(V4, &v4[..]), (V6, &["ff02::1", "::", "::1"])] {
+            let mut node = family.round_robin_node(&[]);
             for flags in [RST, RST | ACK] {
-                world.untouched(Xdp, &side.segment(0, flags), RefusalSuppressed);
+                node.assert_unchanged(Xdp, &family.tcp_to_vip(0, flags), RefusalSuppressed);
             }
-            for source in nobody {
-                world.untouched(Xdp, &tcp(source, side.vip, SYN), RefusalSuppressed);
-                world.untouched(Xdp, &udp(source, side.vip, b"x"), RefusalSuppressed);
+            for source in invalid_sources {
+                node.assert_unchanged(Xdp, &tcp(source, family.vip, SYN), RefusalSuppressed);
+                node.assert_unchanged(Xdp, &udp(source, family.vip, b"x"), RefusalSuppressed);
             }
         }
     });
-    case("refusals are limited for every CPU").holds(|| {
-        let mut world = V4.world(&[]);
-        let packet = V4.segment(0, SYN).bytes();
-        let refuse = |world: &mut World| world.run(&packet) != packet;
-        // Each CPU may send ten more. Where the next second begins meanwhile, again.
-        let left = 10;
-        let many = left * aya::util::nr_cpus().unwrap() as u32 + 1;
+    case("refusals are rate-limited per CPU").register(|| {
+        let mut node = V4.round_robin_node(&[]);
+        let packet = V4.tcp_to_vip(0, SYN).to_bytes();
+        let is_refusal_sent = |node: &mut TestNode| node.run_xdp_unchecked(&packet) != packet;
+        // Allow each CPU ten more refusals. Retry if the limiter resets because a new second
+        // begins.
+        let remaining = 10;
+        let attempts = remaining * aya::util::nr_cpus().unwrap() as u32 + 1;
         let mut refused = 0;
         let limited = (0..10).find_map(|_| {
-            refused += u32::from(refuse(&mut world));
-            world.datapath.leave_refusals(left);
-            let sent = (0..many).filter(|_| refuse(&mut world)).count() as u32;
+            refused += u32::from(is_refusal_sent(&mut node));
+            node.datapath.set_remaining_refusals(remaining);
+            let sent = (0..attempts).filter(|_| is_refusal_sent(&mut node)).count() as u32;
             refused += sent;
-            assert!(sent >= left, "{sent} of {left} were sent");
-            (sent < many).then(|| many - sent)
+            assert!(sent >= remaining, "{sent} of {remaining} were sent");
+            (sent < attempts).then(|| attempts - sent)
         });
-        let limited = limited.expect("a limit");
-        let verdicts = world.verdicts();
+        let limited = limited.expect("the rate limit is reached");
+        let verdicts = node.verdict_counts();
         assert_eq!(verdicts[&(Xdp, RefusalLimited)], u64::from(limited));
         assert_eq!(verdicts[&(Xdp, RefusedReset)], u64::from(refused));
-        crate::SEEN.lock().unwrap().insert(RefusalLimited);
+        crate::COVERED_VERDICTS
+            .lock()
+            .unwrap()
+            .insert(RefusalLimited);
     });
-    case("round robin does not know whose segment this is: RST").holds(|| {
-        let stray = V4.segment(0, ACK);
-        let reset = reset(&stray, RST, ACK_NUMBER, 0);
-        V4.world(&[POD]).expect(Xdp, &stray, RefusedReset, &reset);
+    case("an ACK without a flow entry to a round-robin service gets an RST").register(|| {
+        let stray = V4.tcp_to_vip(0, ACK);
+        let reset = expected_reset(&stray, RST, ACK_NUMBER, 0);
+        V4.round_robin_node(&[POD])
+            .assert_output(Xdp, &stray, RefusedReset, &reset);
     });
-    case("pings are answered by a VIP with backends, and else dropped").holds(|| {
-        for (side, nobody) in [(V4, "224.0.0.5"), (V6, "ff02::1")] {
-            let (client, vip) = (&side.client(0)[..], side.vip);
-            let mut world = side.world(&side.pods);
-            for tags in [&[][..], &[10], &[10, 20]] {
-                let ping = ping(client, vip).tagged(tags);
-                let pong = ping.echo();
-                world.expect(Xdp, &ping, EchoReply, &pong);
-                if tags.is_empty() {
-                    world.expect(TcIngress, &ping, EchoReply, &pong);
+    case("a ping to a VIP is answered if the VIP has backends, and dropped otherwise").register(
+        || {
+            for (family, invalid_source) in [(V4, "224.0.0.5"), (V6, "ff02::1")] {
+                let (client, vip) = (&family.client_addr(0)[..], family.vip);
+                let mut node = family.round_robin_node(&family.local_pods);
+                for tags in [&[][..], &[10], &[10, 20]] {
+                    let ping = echo_request(client, vip).with_vlan_tags(tags);
+                    let pong = ping.echo_reply();
+                    node.assert_output(Xdp, &ping, EchoReply, &pong);
+                    if tags.is_empty() {
+                        node.assert_output(TcIngress, &ping, EchoReply, &pong);
+                    }
                 }
+                node.assert_unchanged(Xdp, &echo_request(invalid_source, vip), RefusalSuppressed);
+                node.set_services(&[rr_service(&[vip], &[])]);
+                node.assert_unchanged(Xdp, &echo_request(client, vip), VipEcho);
             }
-            world.untouched(Xdp, &ping(nobody, vip), RefusalSuppressed);
-            world.change(&[service(&[vip], &[])]);
-            world.untouched(Xdp, &ping(client, vip), VipEcho);
-        }
-    });
+        },
+    );
 }

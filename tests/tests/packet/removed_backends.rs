@@ -1,78 +1,90 @@
-//! Connections whose backend is gone, where they are left to it (`--gone-flows leave`).
+//! Tests `--gone-flows leave`, which lets connections continue after their backend is removed.
 
 use std::{thread::sleep, time::Duration};
 
 use lb_model::Service;
 
-use crate::{icmp_errors::about_reply, prelude::*};
+use crate::{icmp_errors::icmp_error_about_reply, prelude::*};
 
-fn web(pods: &[&str]) -> [Service; 1] {
-    [service(&[WEB], pods)]
+fn web_service(pods: &[&str]) -> [Service; 1] {
+    [rr_service(&[WEB_VIP], pods)]
 }
 
-pub(crate) fn cases() {
-    case("gone, left: a connection goes on with its pod, both ways; new ones do not").holds(|| {
-        let [pod, other, _] = V4.pods;
-        let (syn, segment) = (V4.segment(0, SYN), V4.segment(0, ACK));
-        let mut world = World::leaving(&web(&[pod, other]));
-        world.delivers(&syn, pod);
-        for pods in [&[other][..], &[]] {
-            world.change(&web(pods));
-            assert_eq!(world.change(&web(pods)).total(), 0);
-            world.delivers(&segment, pod);
-            world.restores(&tcp(pod, CLIENT, ACK), WEB);
-            // The client's router about that answer.
-            let error = about_reply(&V4, 0, WEB);
-            world.expect(Xdp, &error, ErrorLocal, &about_reply(&V4, 0, pod));
-            let backend = world.datapath.flows(9).unwrap().0[0].backend.unwrap();
-            assert_eq!(backend.alive, 0);
+pub(crate) fn register_tests() {
+    case("gone-flows leave: a connection keeps its removed pod, which gets no new flows").register(
+        || {
+            let [pod, other_pod, _] = V4.local_pods;
+            let (syn, segment) = (V4.tcp_to_vip(0, SYN), V4.tcp_to_vip(0, ACK));
+            let mut node = TestNode::with_gone_flows_leave(&web_service(&[pod, other_pod]));
+            node.assert_dnat_to_pod(&syn, pod);
+            for pods in [&[other_pod][..], &[]] {
+                node.set_services(&web_service(pods));
+                assert_eq!(node.set_services(&web_service(pods)).total(), 0);
+                node.assert_dnat_to_pod(&segment, pod);
+                node.assert_reverse_nat(&tcp(pod, CLIENT, ACK), WEB_VIP);
+                // An ICMP error about that reply reaches the removed pod too.
+                let error = icmp_error_about_reply(&V4, 0, WEB_VIP);
+                node.assert_output(
+                    Xdp,
+                    &error,
+                    ErrorLocal,
+                    &icmp_error_about_reply(&V4, 0, pod),
+                );
+                let backend = node.datapath.list_flows(9).unwrap().0[0].backend.unwrap();
+                assert_eq!(backend.liveness, 0);
+            }
+            // Without a backend, a SYN is reset. With a new one, a SYN on the old tuple goes there.
+            node.assert_verdict(Xdp, &V4.tcp_to_vip(1, SYN), RefusedReset);
+            node.set_services(&web_service(&[other_pod]));
+            node.assert_dnat_to_pod(&syn, other_pod);
+            node.assert_dnat_to_pod(&segment, other_pod);
+        },
+    );
+    case("gone-flows leave: a NAT flow to a removed backend works in both directions").register(
+        || {
+            let mut node = TestNode::with_gone_flows_leave(&web_service(&[REMOTE]));
+            let source = node.assert_nat_forward(Xdp, &V4.tcp_to_vip(0, SYN), REMOTE);
+            node.set_services(&web_service(&[POD]));
+            let again = node.assert_nat_forward(Xdp, &V4.tcp_to_vip(0, ACK), REMOTE);
+            assert_eq!(again, source);
+            node.assert_nat_reply(tcp(REMOTE, &source, ACK), WEB_VIP, CLIENT);
+        },
+    );
+    case("a UDP flow leaves a removed backend at once, in either gone-flows mode").register(|| {
+        let [pod, other_pod, _] = V4.local_pods;
+        let services = |pods: &[&str]| [rr_service(&[&format!("{WEB_VIP}/udp")], pods)];
+        for new_node in [TestNode::new, TestNode::with_gone_flows_leave] {
+            let mut node = new_node(&services(&[pod, other_pod]));
+            let query = udp(CLIENT, WEB_VIP, b"query");
+            node.assert_dnat_to_pod(&query, pod);
+            node.set_services(&services(&[other_pod]));
+            node.assert_dnat_to_pod(&query, other_pod);
         }
-        // Nobody is left for new ones; where somebody is, a client that begins anew goes there.
-        world.send(Xdp, &V4.segment(1, SYN), RefusedReset);
-        world.change(&web(&[other]));
-        world.delivers(&syn, other);
-        world.delivers(&segment, other);
     });
-    case("gone, left: a connection by nat goes on, both ways").holds(|| {
-        let mut world = World::leaving(&web(&[REMOTE]));
-        let source = world.goes_by_nat(Xdp, &V4.segment(0, SYN), REMOTE);
-        world.change(&web(&[POD]));
-        let again = world.goes_by_nat(Xdp, &V4.segment(0, ACK), REMOTE);
-        assert_eq!(again, source);
-        world.answers(tcp(REMOTE, &source, ACK), WEB, CLIENT);
-    });
-    case("gone, left or not: UDP moves at once").holds(|| {
-        let [pod, other, _] = V4.pods;
-        let services = |pods: &[&str]| [service(&[&format!("{WEB}/udp")], pods)];
-        for world in [World::new, World::leaving] {
-            let mut world = world(&services(&[pod, other]));
-            let query = udp(CLIENT, WEB, b"query");
-            world.delivers(&query, pod);
-            world.change(&services(&[other]));
-            world.delivers(&query, other);
+    case("a sweep removes flows of removed backends unless gone-flows is leave").register(|| {
+        for (remaining, new_node) in [TestNode::new, TestNode::with_gone_flows_leave]
+            .into_iter()
+            .enumerate()
+        {
+            let mut node = new_node(&web_service(&[POD]));
+            node.assert_dnat_to_pod(&V4.tcp_to_vip(0, SYN), POD);
+            node.set_services(&web_service(&[]));
+            assert_eq!(node.sweep_flows().expired_flows, 1 - remaining);
+            assert_eq!(node.flow_and_reply_counts().0, remaining);
         }
     });
-    case("gone, left: a sweep leaves them, and takes them where they are reset").holds(|| {
-        for (left, world) in [World::new, World::leaving].into_iter().enumerate() {
-            let mut world = world(&web(&[POD]));
-            world.delivers(&V4.segment(0, SYN), POD);
-            world.change(&web(&[]));
-            assert_eq!(world.sweep().flows, 1 - left);
-            assert_eq!(world.recorded().0, left);
-        }
-    });
-    case("gone, left: backends that come later take other places").holds(|| {
-        let after = web(&[PODS[1], POD]);
-        let mut world = World::leaving(&web(&[POD]));
-        world.delivers(&V4.segment(0, SYN), POD);
-        world.change(&web(&[]));
-        // Longer than what was given up rests.
+    case("gone-flows leave: new backends do not reuse a removed backend's index").register(|| {
+        let after = web_service(&[PODS[1], POD]);
+        let mut node = TestNode::with_gone_flows_leave(&web_service(&[POD]));
+        node.assert_dnat_to_pod(&V4.tcp_to_vip(0, SYN), POD);
+        node.set_services(&web_service(&[]));
+        // Wait longer than the quarantine of freed indices.
         sleep(Duration::from_secs(3));
-        world.change(&after);
-        world.delivers(&V4.segment(0, ACK), POD);
-        // An agent that starts over the same maps, too.
-        let mut world = world.reopen();
-        assert_eq!(world.change(&after).total(), 0);
-        world.delivers(&V4.segment(0, ACK), POD);
+        node.set_services(&after);
+        node.assert_dnat_to_pod(&V4.tcp_to_vip(0, ACK), POD);
+        // The flow also keeps its backend after an agent restart.
+        let mut node = node.restart_agent();
+        assert_eq!(node.set_services(&after).total(), 0);
+        node.assert_dnat_to_pod(&V4.tcp_to_vip(0, ACK), POD);
     });
 }

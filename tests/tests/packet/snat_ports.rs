@@ -1,116 +1,134 @@
-//! Ports that `nat` flows come from: who has one, and who makes room where there is none.
+//! Tests SNAT port allocation, and the eviction of flows when no port is free.
 
 use std::{collections::BTreeSet, thread, time::Duration};
 
 use lb_model::Snat;
 
-use crate::{nat_fast_path::connect, prelude::*};
+use crate::{nat_fast_path::establish_nat_flow, prelude::*};
 
-/// A service whose backend sees clients by four ports.
-fn four_ports(frontend: &str) -> World {
+/// Returns a node with one NAT service and a SNAT range of only four ports.
+fn node_with_four_snat_ports(frontend: &str) -> TestNode {
     let source = Snat::shared([192, 168, 56, 101].into(), 61_001..=61_004);
-    World::with_snat(&[service(&[frontend], &[REMOTE])], source)
+    TestNode::with_snat(&[rr_service(&[frontend], &[REMOTE])], source)
 }
 
-/// A segment of client `n`; gives where the backend sees it come from.
+/// Sends a segment from client `n` to the NAT backend. Returns the SNAT source that the backend
+/// sees.
 #[track_caller]
-fn request(world: &mut World, n: u16, flags: u8) -> String {
-    world.goes_by_nat(Xdp, &V4.segment(n, flags), REMOTE)
+fn send_client_segment(node: &mut TestNode, n: u16, flags: u8) -> String {
+    node.assert_nat_forward(Xdp, &V4.tcp_to_vip(n, flags), REMOTE)
 }
 
-/// A datagram of client `n`, and its answer; gives where the backend sees it come from.
+/// Sends a UDP query from client `n` and the backend's reply. Returns the SNAT source that the
+/// backend sees.
 #[track_caller]
-fn question(world: &mut World, n: u16) -> String {
-    let client = &V4.client(n);
-    let source = world.goes_by_nat(Xdp, &udp(client, WEB, b"query"), REMOTE);
-    world.answers(udp(REMOTE, &source, b"answer"), WEB, client);
+fn exchange_udp_query(node: &mut TestNode, n: u16) -> String {
+    let client = &V4.client_addr(n);
+    let source = node.assert_nat_forward(Xdp, &udp(client, WEB_VIP, b"query"), REMOTE);
+    node.assert_nat_reply(udp(REMOTE, &source, b"answer"), WEB_VIP, client);
     source
 }
 
-pub(crate) fn cases() {
-    case("nat with the default ports: 50,000 flows to one backend").holds(|| {
-        const FLOWS: u16 = 50_000;
-        for (protocol, frontend) in [("tcp", WEB), ("udp", &format!("{WEB}/udp"))] {
-            let mut world = World::small(&[service(&[frontend], &[REMOTE])], 1 << 16);
+pub(crate) fn register_tests() {
+    case("SNAT: the default port range supports 50,000 flows to one backend").register(|| {
+        const FLOW_COUNT: u16 = 50_000;
+        for (protocol, frontend) in [("tcp", WEB_VIP), ("udp", &format!("{WEB_VIP}/udp"))] {
+            let mut node = TestNode::with_max_flows(&[rr_service(&[frontend], &[REMOTE])], 1 << 16);
             let mut used = BTreeSet::new();
-            for n in 0..FLOWS {
+            for n in 0..FLOW_COUNT {
                 let client = format!("192.168.56.{}:{}", 60 + n / 10_000, 1024 + n % 10_000);
                 let (first, reply, next) = match protocol {
                     "tcp" => (
-                        tcp(&client, WEB, SYN),
-                        tcp(REMOTE, WEB, SYN | ACK),
-                        tcp(&client, WEB, ACK),
+                        tcp(&client, WEB_VIP, SYN),
+                        tcp(REMOTE, WEB_VIP, SYN | ACK),
+                        tcp(&client, WEB_VIP, ACK),
                     ),
                     _ => (
-                        udp(&client, WEB, b"?"),
-                        udp(REMOTE, WEB, b"!"),
-                        udp(&client, WEB, b"?"),
+                        udp(&client, WEB_VIP, b"?"),
+                        udp(REMOTE, WEB_VIP, b"!"),
+                        udp(&client, WEB_VIP, b"?"),
                     ),
                 };
-                let (source, _) = endpoints(&world.run(&first));
-                world.run(&reply.to(&source));
-                world.run(&next);
+                let (source, _) = src_and_dst(&node.run_xdp_unchecked(&first));
+                node.run_xdp_unchecked(&reply.with_dst(&source));
+                node.run_xdp_unchecked(&next);
                 assert!(source.starts_with("192.168.56.101:"), "{source}");
-                assert!(addr(&source).port() >= 1024, "privileged: {source}");
-                assert!(used.insert(source), "flow {n}: its port is given out twice");
+                assert!(parse_addr(&source).port() >= 1024, "privileged: {source}");
+                assert!(
+                    used.insert(source),
+                    "flow {n}: its port is already allocated"
+                );
             }
-            assert_eq!(world.verdicts()[&(Xdp, ForwardNat)], 2 * u64::from(FLOWS));
             assert_eq!(
-                world.recorded(),
-                (FLOWS.into(), FLOWS.into()),
-                "some were displaced"
+                node.verdict_counts()[&(Xdp, ForwardNat)],
+                2 * u64::from(FLOW_COUNT)
+            );
+            assert_eq!(
+                node.flow_and_reply_counts(),
+                (FLOW_COUNT.into(), FLOW_COUNT.into()),
+                "some flows were evicted"
             );
         }
     });
-    case("nat from an address that is for nothing else").holds(|| {
+    case("SNAT: a dedicated SNAT address is used as the source").register(|| {
         let source = Snat::dedicated([192, 168, 56, 50].into());
-        let mut world = World::with_snat(&[service(&[WEB], &[REMOTE])], source);
-        assert!(connect(&mut world, 0).starts_with("192.168.56.50:"));
+        let mut node = TestNode::with_snat(&[rr_service(&[WEB_VIP], &[REMOTE])], source);
+        assert!(establish_nat_flow(&mut node, 0).starts_with("192.168.56.50:"));
     });
-    case("nat: no free port towards the backend").holds(|| {
-        let mut world = four_ports(WEB);
-        let sources: Vec<_> = (0..4).map(|n| connect(&mut world, n)).collect();
-        let different: BTreeSet<_> = sources.iter().collect();
-        assert_eq!(different.len(), 4, "given out twice: {sources:?}");
-        world.untouched(Xdp, &V4.segment(4, SYN), PortsExhausted);
-        // One that is closed by FIN gives its port back only where no other is free:
-        // the backend may be in TIME_WAIT. One that is reset gives it back at once.
-        world.answers(tcp(REMOTE, &sources[1], FIN | ACK), WEB, &V4.client(1));
-        request(&mut world, 1, FIN | ACK);
-        world.answers(tcp(REMOTE, &sources[2], RST), WEB, &V4.client(2));
-        assert_eq!(connect(&mut world, 4), sources[2]);
-        assert_eq!(connect(&mut world, 5), sources[1]);
-        world.untouched(Xdp, &V4.segment(6, SYN), PortsExhausted);
+    case("SNAT: when ports run out, new flows are dropped until a flow closes").register(|| {
+        let mut node = node_with_four_snat_ports(WEB_VIP);
+        let sources: Vec<_> = (0..4).map(|n| establish_nat_flow(&mut node, n)).collect();
+        let distinct: BTreeSet<_> = sources.iter().collect();
+        assert_eq!(distinct.len(), 4, "a port was allocated twice: {sources:?}");
+        node.assert_unchanged(Xdp, &V4.tcp_to_vip(4, SYN), PortsExhausted);
+        // The port of a flow closed by FIN is reused only if no other port is free, because the
+        // backend may be in TIME_WAIT. The port of a reset flow is free at once.
+        node.assert_nat_reply(
+            tcp(REMOTE, &sources[1], FIN | ACK),
+            WEB_VIP,
+            &V4.client_addr(1),
+        );
+        send_client_segment(&mut node, 1, FIN | ACK);
+        node.assert_nat_reply(tcp(REMOTE, &sources[2], RST), WEB_VIP, &V4.client_addr(2));
+        assert_eq!(establish_nat_flow(&mut node, 4), sources[2]);
+        assert_eq!(establish_nat_flow(&mut node, 5), sources[1]);
+        node.assert_unchanged(Xdp, &V4.tcp_to_vip(6, SYN), PortsExhausted);
     });
-    case("nat: in a flood there are ports, and connections keep theirs").holds(|| {
-        let mut world = four_ports(WEB);
-        let kept = connect(&mut world, 0);
+    case("SNAT: a SYN flood evicts half-open flows but not established ones").register(|| {
+        let mut node = node_with_four_snat_ports(WEB_VIP);
+        let established = establish_nat_flow(&mut node, 0);
         for n in 1..40 {
-            assert_ne!(request(&mut world, n, SYN), kept, "flow {n}");
+            assert_ne!(
+                send_client_segment(&mut node, n, SYN),
+                established,
+                "flow {n}"
+            );
         }
-        assert_eq!(request(&mut world, 0, ACK), kept);
-        // Who made room is forgotten: else it had its say in another's connection.
-        world.send(Xdp, &V4.segment(1, ACK), RefusedReset);
-        connect(&mut world, 1);
+        assert_eq!(send_client_segment(&mut node, 0, ACK), established);
+        // An evicted flow must be removed, or its client could inject packets into the port's new
+        // connection.
+        node.assert_verdict(Xdp, &V4.tcp_to_vip(1, ACK), RefusedReset);
+        establish_nat_flow(&mut node, 1);
     });
-    case("nat: who has been silent makes room before who has just begun").holds(|| {
-        let mut world = four_ports(WEB);
+    case("SNAT: idle half-open flows are evicted before new ones").register(|| {
+        let mut node = node_with_four_snat_ports(WEB_VIP);
         for round in 0..3 {
-            // All four are taken from who had them before, and none from who has just got it.
+            // Each round must take all four ports from the previous round, and none from its own
+            // flows.
             let clients = 4 * round..4 * (round + 1);
-            let taken = clients.map(|n| request(&mut world, n, SYN));
+            let taken = clients.map(|n| send_client_segment(&mut node, n, SYN));
             assert_eq!(taken.collect::<BTreeSet<_>>().len(), 4, "round {round}");
-            // More than two ticks.
+            // Wait for more than two clock ticks.
             thread::sleep(Duration::from_secs(4));
         }
     });
-    case("nat: a question that was answered makes room, one that goes on does not").holds(|| {
-        let mut world = four_ports(&format!("{WEB}/udp"));
-        let kept = question(&mut world, 0);
-        assert_eq!(question(&mut world, 0), kept);
+    case("SNAT: a UDP flow with one exchange is evicted, an ongoing one is not").register(|| {
+        let mut node = node_with_four_snat_ports(&format!("{WEB_VIP}/udp"));
+        let ongoing = exchange_udp_query(&mut node, 0);
+        assert_eq!(exchange_udp_query(&mut node, 0), ongoing);
         for n in 1..40 {
-            assert_ne!(question(&mut world, n), kept, "flow {n}");
+            assert_ne!(exchange_udp_query(&mut node, n), ongoing, "flow {n}");
         }
-        assert_eq!(question(&mut world, 0), kept);
+        assert_eq!(exchange_udp_query(&mut node, 0), ongoing);
     });
 }

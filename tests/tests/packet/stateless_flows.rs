@@ -1,5 +1,5 @@
-//! Maglev flows without records: where they go while nothing changes, within the drain window
-//! of a change, and after it.
+//! Tests which backend stateless Maglev flows reach: in steady state, during the drain window after
+//! a backend change, and after that window.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -8,177 +8,225 @@ use lb_model::Service;
 
 use crate::prelude::*;
 
-pub(crate) fn cases() {
-    case("settled: all packets of a connection go one way without a record").holds(|| {
-        for side in SIDES {
-            let backends = [side.pods[0], side.there[0], side.there[1]];
-            let mut world = World::new(&side.maglev(&backends)).settled();
-            let began = all(&mut world, &side, SYN);
-            assert_eq!(began.iter().collect::<BTreeSet<_>>().len(), 3);
-            assert_eq!(all(&mut world, &side, ACK), began);
-            assert_eq!(all(&mut world, &side, FIN | ACK), began);
-            assert_eq!(world.recorded(), (0, 0));
-            let stats = world.datapath.service_stats(0).unwrap();
-            let (begun, packets) = (u64::from(FLOWS), 3 * u64::from(FLOWS));
-            assert_eq!((stats.flows, stats.packets_in), (begun, packets));
-        }
-    });
-    case("settled: UDP to other nodes is unrecorded, to a pod here it is recorded").holds(|| {
-        let service = maglev(&[&format!("{WEB}/udp")], &[POD, V4.there[0]]);
-        let mut world = World::new(&[service]).settled();
-        let mut ask = || -> Vec<_> {
-            let queries = (0..FLOWS).map(|n| udp(&V4.client(n), WEB, b"query"));
-            queries.map(|query| world.served(&query)).collect()
+pub(crate) fn register_tests() {
+    case("stateless: all packets of a connection reach one backend without an entry").register(
+        || {
+            for family in FAMILIES {
+                let backends = [
+                    family.local_pods[0],
+                    family.remote_pods[0],
+                    family.remote_pods[1],
+                ];
+                let mut node =
+                    TestNode::new(&family.maglev_services(&backends)).after_drain_window();
+                let initial_backends = send_on_all_flows(&mut node, &family, SYN);
+                assert_eq!(initial_backends.iter().collect::<BTreeSet<_>>().len(), 3);
+                assert_eq!(send_on_all_flows(&mut node, &family, ACK), initial_backends);
+                assert_eq!(
+                    send_on_all_flows(&mut node, &family, FIN | ACK),
+                    initial_backends
+                );
+                assert_eq!(node.flow_and_reply_counts(), (0, 0));
+                let stats = node.datapath.service_stats(0).unwrap();
+                let (flows, packets) = (u64::from(FLOW_COUNT), 3 * u64::from(FLOW_COUNT));
+                assert_eq!((stats.flows, stats.packets_in), (flows, packets));
+            }
+        },
+    );
+    case("stateless: UDP flows get an entry only if their backend is local").register(|| {
+        let service = maglev_service(&[&format!("{WEB_VIP}/udp")], &[POD, V4.remote_pods[0]]);
+        let mut node = TestNode::new(&[service]).after_drain_window();
+        let mut send_queries = || -> Vec<_> {
+            let queries = (0..FLOW_COUNT).map(|n| udp(&V4.client_addr(n), WEB_VIP, b"query"));
+            queries
+                .map(|query| node.send_and_get_backend(&query))
+                .collect()
         };
-        let began = ask();
-        assert_eq!(ask(), began);
-        let here = began.iter().filter(|it| *it == POD).count();
-        assert!(here > 0 && here < began.len());
-        assert_eq!(world.recorded(), (here, here));
+        let initial_backends = send_queries();
+        assert_eq!(send_queries(), initial_backends);
+        let local_flows = initial_backends
+            .iter()
+            .filter(|backend| *backend == POD)
+            .count();
+        assert!(local_flows > 0 && local_flows < initial_backends.len());
+        assert_eq!(node.flow_and_reply_counts(), (local_flows, local_flows));
     });
-    case("settled: flows by nat and of services with affinity are recorded").holds(|| {
+    case("NAT flows and flows with session affinity always get a flow entry").register(|| {
         let nat = Service {
-            elsewhere: Mode::Nat,
-            ..maglev(&[WEB], &[REMOTE])
+            remote_mode: Mode::Nat,
+            ..maglev_service(&[WEB_VIP], &[REMOTE])
         };
-        let affine = Service {
-            affinity: Some(Duration::from_secs(600)),
-            ..maglev(&[V4.second], &[POD])
+        let with_affinity = Service {
+            affinity_timeout: Some(Duration::from_secs(600)),
+            ..maglev_service(&[V4.second_frontend], &[POD])
         };
-        let mut world = World::new(&[nat, affine]).settled();
-        assert_eq!(world.datapath.settled(), (0, 2 * 1021));
-        let first = world.goes_by_nat(Xdp, &V4.segment(0, SYN), REMOTE);
-        assert_eq!(world.goes_by_nat(Xdp, &V4.segment(0, ACK), REMOTE), first);
-        assert_eq!(world.recorded(), (1, 1));
-        world.served(&V4.segment(1, SYN).to(V4.second));
-        assert_eq!(world.recorded(), (2, 2));
+        let mut node = TestNode::new(&[nat, with_affinity]).after_drain_window();
+        assert_eq!(node.datapath.count_stateless_slots(), (0, 2 * 1021));
+        let first = node.assert_nat_forward(Xdp, &V4.tcp_to_vip(0, SYN), REMOTE);
+        assert_eq!(
+            node.assert_nat_forward(Xdp, &V4.tcp_to_vip(0, ACK), REMOTE),
+            first
+        );
+        assert_eq!(node.flow_and_reply_counts(), (1, 1));
+        node.send_and_get_backend(&V4.tcp_to_vip(1, SYN).with_dst(V4.second_frontend));
+        assert_eq!(node.flow_and_reply_counts(), (2, 2));
     });
-    case("changed: connections that send within the window stay for good").holds(|| {
-        SIDES.iter().for_each(changed);
-    });
-    case("changed twice in a window: all connections stay where they began").holds(|| {
-        let [a, b, c] = V4.pods;
-        let [leaving_a, leaving_b] = &[a, b].map(|pod| format!("{pod}!"));
-        // The second change goes on from the first one, or takes it back.
-        for (after, third) in [(&[leaving_a, leaving_b, c][..], c), (&[a, leaving_b], a)] {
-            let mut world = World::new(&V4.maglev(&[a])).settled();
-            world.serves(&V4.segment(0, SYN), a);
-            world.change(&V4.maglev(&[leaving_a, b]));
-            world.serves(&V4.segment(1, SYN), b);
-            world.change(&V4.maglev(after));
-            world.serves(&V4.segment(2, SYN), third);
-            for _ in 0..2 {
-                for (n, pod) in (0..).zip([a, b, third]) {
-                    world.serves(&V4.segment(n, ACK), pod);
+    case("backend change: connections active in the drain window keep their backend").register(
+        || {
+            FAMILIES
+                .iter()
+                .for_each(assert_active_flows_survive_backend_change);
+        },
+    );
+    case("two backend changes in one drain window: connections keep their backend").register(
+        || {
+            let [a, b, c] = V4.local_pods;
+            let [draining_a, draining_b] = &[a, b].map(|pod| format!("{pod}!"));
+            // The second change either builds on the first one or reverts it.
+            for (after, third) in [(&[draining_a, draining_b, c][..], c), (&[a, draining_b], a)] {
+                let mut node = TestNode::new(&V4.maglev_services(&[a])).after_drain_window();
+                node.assert_backend(&V4.tcp_to_vip(0, SYN), a);
+                node.set_services(&V4.maglev_services(&[draining_a, b]));
+                node.assert_backend(&V4.tcp_to_vip(1, SYN), b);
+                node.set_services(&V4.maglev_services(after));
+                node.assert_backend(&V4.tcp_to_vip(2, SYN), third);
+                for _ in 0..2 {
+                    for (n, pod) in (0..).zip([a, b, third]) {
+                        node.assert_backend(&V4.tcp_to_vip(n, ACK), pod);
+                    }
+                    node.end_drain_window();
                 }
-                world.window_passes();
             }
-        }
+        },
+    );
+    case("backend change: a SYN on a closed flow's tuple goes to the new backend").register(|| {
+        let [a, b, _] = V4.local_pods;
+        let mut node = TestNode::new(&V4.maglev_services(&[a])).after_drain_window();
+        node.assert_backend(&V4.tcp_to_vip(0, SYN), a);
+        node.set_services(&V4.maglev_services(&[&format!("{a}!"), b]));
+        node.assert_backend(&V4.tcp_to_vip(0, FIN | ACK), a);
+        node.end_drain_window();
+        node.assert_backend(&V4.tcp_to_vip(0, SYN), b);
+        node.assert_backend(&V4.tcp_to_vip(0, ACK), b);
     });
-    case("changed: another connection may begin by the ports of a recorded one").holds(|| {
-        let [a, b, _] = V4.pods;
-        let mut world = World::new(&V4.maglev(&[a])).settled();
-        world.serves(&V4.segment(0, SYN), a);
-        world.change(&V4.maglev(&[&format!("{a}!"), b]));
-        world.serves(&V4.segment(0, FIN | ACK), a);
-        world.window_passes();
-        world.serves(&V4.segment(0, SYN), b);
-        world.serves(&V4.segment(0, ACK), b);
-    });
-    case("removed, left: unknown connections without a Maglev slot are refused").holds(|| {
-        let turns = Service {
-            algorithm: Algorithm::RoundRobin,
-            ..maglev(&[WEB], &V4.pods)
-        };
-        for service in [turns, maglev(&[WEB], &[])] {
-            let mut world = World::leaving(&[maglev(&[V4.second], &[POD]), service]);
-            world.send(Xdp, &V4.segment(0, ACK), RefusedReset);
-            assert_eq!(world.recorded(), (0, 0));
-        }
-    });
-    case("removed: an unrecorded connection is the current pod's to refuse").holds(|| {
-        let [a, b, c] = V4.pods;
-        let mut world = World::new(&V4.maglev(&[a])).settled();
-        world.serves(&V4.segment(0, SYN), a);
-        world.change(&V4.maglev(&[b]));
-        world.serves(&V4.segment(0, ACK), b);
-        // Of one with a record it is known that its pod is gone.
-        world.change(&V4.maglev(&[c]));
-        world.send(Xdp, &V4.segment(0, ACK), RefusedReset);
-    });
-    case("removed, left: an unrecorded connection stays, and is recorded").holds(|| {
-        for side in SIDES {
-            let [a, b, _] = side.pods;
-            let mut world = World::leaving(&side.maglev(&[a])).settled();
-            world.serves(&side.segment(0, SYN), a);
-            world.change(&side.maglev(&[b]));
-            for _ in 0..2 {
-                world.serves(&side.segment(0, ACK), a);
-                assert_eq!(world.recorded().0, 1);
-                restored(&mut world, a, &side.client(0), side.vip);
-                world.window_passes();
+    case("gone-flows leave: an unknown ACK is reset if the service has no Maglev slots").register(
+        || {
+            let round_robin = Service {
+                algorithm: Algorithm::RoundRobin,
+                ..maglev_service(&[WEB_VIP], &V4.local_pods)
+            };
+            for service in [round_robin, maglev_service(&[WEB_VIP], &[])] {
+                let mut node = TestNode::with_gone_flows_leave(&[
+                    maglev_service(&[V4.second_frontend], &[POD]),
+                    service,
+                ]);
+                node.assert_verdict(Xdp, &V4.tcp_to_vip(0, ACK), RefusedReset);
+                assert_eq!(node.flow_and_reply_counts(), (0, 0));
             }
-            world.serves(&side.segment(1, ACK), b);
-        }
-    });
-    case("UDP stays within the window if its backend takes new flows").holds(|| {
-        let [a, b] = V4.there;
-        let services = |backends: &[&str]| [maglev(&[&format!("{WEB}/udp")], backends)];
-        let query = |n| udp(&V4.client(n), WEB, b"query");
-        for after in [&format!("{a}!"), &format!("{a}?"), b] {
-            let mut world = World::new(&services(&[a])).settled();
-            world.change(&services(&[after, b]));
-            world.serves(&query(0), b);
-        }
-        let mut world = World::new(&services(&[a])).settled();
-        world.change(&services(&[a, b]));
-        for n in 0..FLOWS / 2 {
-            world.serves(&query(n), a);
-        }
-        assert!(world.recorded().0 > 0, "none was on a slot that changed");
-        world.window_passes();
-        let mut moves = |n| world.would_serve(&query(n)) == b;
-        assert!(!(0..FLOWS / 2).any(&mut moves), "recorded");
-        assert!((FLOWS / 2..FLOWS).any(moves));
-    });
+        },
+    );
+    case("backend removed: a stateless flow goes to the new pod, a tracked flow is reset")
+        .register(|| {
+            let [a, b, c] = V4.local_pods;
+            let mut node = TestNode::new(&V4.maglev_services(&[a])).after_drain_window();
+            node.assert_backend(&V4.tcp_to_vip(0, SYN), a);
+            node.set_services(&V4.maglev_services(&[b]));
+            node.assert_backend(&V4.tcp_to_vip(0, ACK), b);
+            // The flow now has an entry, which shows that its pod was removed.
+            node.set_services(&V4.maglev_services(&[c]));
+            node.assert_verdict(Xdp, &V4.tcp_to_vip(0, ACK), RefusedReset);
+        });
+    case("gone-flows leave: a stateless flow keeps its removed pod and gets an entry").register(
+        || {
+            for family in FAMILIES {
+                let [a, b, _] = family.local_pods;
+                let mut node = TestNode::with_gone_flows_leave(&family.maglev_services(&[a]))
+                    .after_drain_window();
+                node.assert_backend(&family.tcp_to_vip(0, SYN), a);
+                node.set_services(&family.maglev_services(&[b]));
+                for _ in 0..2 {
+                    node.assert_backend(&family.tcp_to_vip(0, ACK), a);
+                    assert_eq!(node.flow_and_reply_counts().0, 1);
+                    assert_replies_from_frontend(&mut node, a, &family.client_addr(0), family.vip);
+                    node.end_drain_window();
+                }
+                node.assert_backend(&family.tcp_to_vip(1, ACK), b);
+            }
+        },
+    );
+    case("backend change: a UDP flow keeps its backend only if that backend is ready").register(
+        || {
+            let [a, b] = V4.remote_pods;
+            let services =
+                |backends: &[&str]| [maglev_service(&[&format!("{WEB_VIP}/udp")], backends)];
+            let query = |n| udp(&V4.client_addr(n), WEB_VIP, b"query");
+            for after in [&format!("{a}!"), &format!("{a}?"), b] {
+                let mut node = TestNode::new(&services(&[a])).after_drain_window();
+                node.set_services(&services(&[after, b]));
+                node.assert_backend(&query(0), b);
+            }
+            let mut node = TestNode::new(&services(&[a])).after_drain_window();
+            node.set_services(&services(&[a, b]));
+            for n in 0..FLOW_COUNT / 2 {
+                node.assert_backend(&query(n), a);
+            }
+            assert!(
+                node.flow_and_reply_counts().0 > 0,
+                "no flow hashed to a changed slot"
+            );
+            node.end_drain_window();
+            let mut has_moved = |n| node.dry_run_backend(&query(n)) == b;
+            assert!(
+                !(0..FLOW_COUNT / 2).any(&mut has_moved),
+                "flows with an entry must not move"
+            );
+            assert!((FLOW_COUNT / 2..FLOW_COUNT).any(has_moved));
+        },
+    );
 }
 
-fn changed(side: &Side) {
-    let ([a, b, c], [there, other]) = (side.pods, side.there);
-    let mut world = World::new(&side.maglev(&[a, b, there])).settled();
-    let began = all(&mut world, side, SYN);
-    assert_eq!(world.recorded(), (0, 0));
-    world.change(&side.maglev(&[&format!("{a}!"), b, c, there, other]));
-    let flows: Vec<_> = (0..).zip(began).collect();
-    let flows = flows.into_iter().map(|(n, began)| {
-        let now = world.would_serve(&side.segment(n, SYN));
-        assert_ne!(now, a, "it takes nobody");
-        (n, began, now)
+fn assert_active_flows_survive_backend_change(family: &FamilyAddrs) {
+    let ([a, b, c], [remote_a, remote_b]) = (family.local_pods, family.remote_pods);
+    let mut node = TestNode::new(&family.maglev_services(&[a, b, remote_a])).after_drain_window();
+    let initial_backends = send_on_all_flows(&mut node, family, SYN);
+    assert_eq!(node.flow_and_reply_counts(), (0, 0));
+    node.set_services(&family.maglev_services(&[&format!("{a}!"), b, c, remote_a, remote_b]));
+    let flows: Vec<_> = (0..).zip(initial_backends).collect();
+    let flows = flows.into_iter().map(|(n, original)| {
+        let current = node.dry_run_backend(&family.tcp_to_vip(n, SYN));
+        assert_ne!(current, a, "a draining pod gets no new flows");
+        (n, original, current)
     });
     let flows: Vec<_> = flows.collect();
-    let moved = |rest| {
-        let moved = flows.iter().filter(|(_, began, now)| began != now);
-        moved.filter(|(n, ..)| n % 3 == rest).count()
+    let moved = |group| {
+        let moved = flows
+            .iter()
+            .filter(|(_, original, current)| original != current);
+        moved.filter(|(n, ..)| n % 3 == group).count()
     };
-    assert!((0..3).all(|rest| moved(rest) > 0), "choose other ports");
-    // A third goes on, a third begins anew, a third is silent.
+    assert!((0..3).all(|group| moved(group) > 0), "choose other ports");
+    // A third of the flows stay active, a third reconnect, and a third stay idle.
     for round in 0..3 {
-        for (n, began, now) in &flows {
+        for (n, original, current) in &flows {
             match n % 3 {
-                0 => world.serves(&side.segment(*n, ACK), began),
-                1 if round == 0 => world.serves(&side.segment(*n, SYN), now),
-                1 => world.serves(&side.segment(*n, ACK), now),
+                0 => node.assert_backend(&family.tcp_to_vip(*n, ACK), original),
+                1 if round == 0 => node.assert_backend(&family.tcp_to_vip(*n, SYN), current),
+                1 => node.assert_backend(&family.tcp_to_vip(*n, ACK), current),
                 _ => {}
             }
         }
-        assert_eq!(world.recorded().0, moved(0) + moved(1));
+        assert_eq!(node.flow_and_reply_counts().0, moved(0) + moved(1));
         if round > 0 {
-            world.window_passes();
+            node.end_drain_window();
         }
     }
-    for (n, _, now) in flows.iter().skip(2).step_by(3) {
-        world.serves(&side.segment(*n, ACK), now);
+    for (n, _, current) in flows.iter().skip(2).step_by(3) {
+        node.assert_backend(&family.tcp_to_vip(*n, ACK), current);
     }
-    let recorded = world.recorded().0;
-    assert_eq!(recorded, moved(0) + moved(1), "by slots of one backend");
+    let recorded = node.flow_and_reply_counts().0;
+    assert_eq!(
+        recorded,
+        moved(0) + moved(1),
+        "flows on stateless slots get no entry"
+    );
 }

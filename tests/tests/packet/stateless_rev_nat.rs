@@ -1,164 +1,225 @@
-//! Replies of local backends that get their frontend back without a record of the flow.
+//! Tests stateless reverse NAT: replies of local backends get the frontend as their source without
+//! a flow entry.
 
 use lb_common::Algorithm;
 use lb_model::Service;
 
 use crate::prelude::*;
 
-/// A service with two frontends, of which replies are restored to the first.
-fn two_frontends(side: &Side, pods: &[&str]) -> [Service; 1] {
-    [maglev(&[side.vip, side.second], pods)]
+/// Returns a Maglev service with two frontends. Stateless reverse NAT maps replies to the first.
+fn service_with_two_frontends(family: &FamilyAddrs, pods: &[&str]) -> [Service; 1] {
+    [maglev_service(&[family.vip, family.second_frontend], pods)]
 }
 
-/// Every connection's replies are restored to the VIP.
+/// Asserts that replies from `pods[n]` to client `n` get the VIP as their source, for every `n`.
 #[track_caller]
-fn all_restored(world: &mut World, side: &Side, pods: &[String]) {
+fn assert_all_replies_from_vip(node: &mut TestNode, family: &FamilyAddrs, pods: &[String]) {
     for (n, pod) in (0..).zip(pods) {
-        restored(world, pod, &side.client(n), side.vip);
+        assert_replies_from_frontend(node, pod, &family.client_addr(n), family.vip);
     }
 }
 
-pub(crate) fn cases() {
-    case("primary: replies get the VIP back, and nothing is recorded").holds(|| {
-        for side in SIDES {
-            let mut world = World::new(&side.maglev(&side.pods)).settled();
-            let began = all(&mut world, &side, SYN);
-            all_restored(&mut world, &side, &began);
-            assert_eq!(all(&mut world, &side, ACK), began);
-            assert_eq!(world.recorded(), (0, 0));
-            let stats = world.datapath.service_stats(0).unwrap();
-            let seen = [stats.flows, stats.packets_in, stats.packets_out];
-            assert_eq!(seen, [1, 2, 3].map(|each| each * u64::from(FLOWS)));
+pub(crate) fn register_tests() {
+    case("stateless reverse NAT: replies get the VIP without any flow entry").register(|| {
+        for family in FAMILIES {
+            let mut node =
+                TestNode::new(&family.maglev_services(&family.local_pods)).after_drain_window();
+            let backends = send_on_all_flows(&mut node, &family, SYN);
+            assert_all_replies_from_vip(&mut node, &family, &backends);
+            assert_eq!(send_on_all_flows(&mut node, &family, ACK), backends);
+            assert_eq!(node.flow_and_reply_counts(), (0, 0));
+            let stats = node.datapath.service_stats(0).unwrap();
+            let counters = [stats.flows, stats.packets_in, stats.packets_out];
+            assert_eq!(
+                counters,
+                [1, 2, 3].map(|per_flow| per_flow * u64::from(FLOW_COUNT))
+            );
         }
     });
-    case("primary: checksums hold where VIP and pod add up to the same").holds(|| {
-        // Both are 0xf8b3 as the checksum has them, and 0xfd11.
-        for (side, pod) in [(V4, "10.244.237.191:3000"), (V6, "[fd00:1::10]:3000")] {
-            let (client, vip) = (&side.client(0), side.vip);
-            let services = [vip, &format!("{vip}/udp")].map(|vip| {
-                let mut service = maglev(&[vip], &[pod]);
-                for endpoint in service.endpoints.values_mut() {
-                    endpoint.node = Some("nuc01".to_owned());
+    case("stateless reverse NAT: checksums stay valid when VIP and pod IP have equal sums")
+        .register(|| {
+            // The VIP and the pod IP have equal checksum sums: 0xf8b3 (IPv4), 0xfd11 (IPv6).
+            for (family, pod) in [(V4, "10.244.237.191:3000"), (V6, "[fd00:1::10]:3000")] {
+                let (client, vip) = (&family.client_addr(0), family.vip);
+                let services = [vip, &format!("{vip}/udp")].map(|vip| {
+                    let mut service = maglev_service(&[vip], &[pod]);
+                    for endpoint in service.endpoints.values_mut() {
+                        endpoint.node = Some("nuc01".to_owned());
+                    }
+                    service
+                });
+                let mut node = TestNode::new(&services).after_drain_window();
+                node.assert_dnat_to_pod(&family.tcp_to_vip(0, SYN), pod);
+                assert_replies_from_frontend(&mut node, pod, client, vip);
+                node.assert_dnat_to_pod(&udp(client, vip, b"query"), pod);
+                node.assert_reverse_nat(&udp(pod, client, b"answer"), vip);
+            }
+        });
+    case("stateless reverse NAT: a new pod's flows have entries only during the drain window")
+        .register(|| {
+            let mut node = TestNode::new(&V4.maglev_services(&V4.local_pods));
+            let backends = send_on_all_flows(&mut node, &V4, SYN);
+            let flows = usize::from(FLOW_COUNT);
+            assert_eq!(node.flow_and_reply_counts(), (flows, flows));
+            node.end_drain_window();
+            let swept = node.sweep_flows();
+            assert_eq!(
+                (
+                    swept.expired_flows,
+                    swept.redundant_flows,
+                    swept.orphaned_replies
+                ),
+                (0, flows, 0)
+            );
+            assert_eq!(send_on_all_flows(&mut node, &V4, ACK), backends);
+            assert_all_replies_from_vip(&mut node, &V4, &backends);
+            assert_eq!(node.flow_and_reply_counts(), (0, 0));
+        });
+    case("stateless reverse NAT: flows to a second frontend get entries and replies from it")
+        .register(|| {
+            for family in FAMILIES {
+                let mut node =
+                    TestNode::new(&service_with_two_frontends(&family, &family.local_pods))
+                        .after_drain_window();
+                let backends = send_on_all_flows(&mut node, &family, SYN);
+                assert_eq!(node.flow_and_reply_counts(), (0, 0));
+                for n in 0..FLOW_COUNT {
+                    assert_port_translated_flow(
+                        &mut node,
+                        &family.tcp_to_vip(n, SYN).with_dst(family.second_frontend),
+                    );
                 }
-                service
-            });
-            let mut world = World::new(&services).settled();
-            world.delivers(&side.segment(0, SYN), pod);
-            restored(&mut world, pod, client, vip);
-            world.delivers(&udp(client, vip, b"query"), pod);
-            world.restores(&udp(pod, client, b"answer"), vip);
-        }
-    });
-    case("primary: a new pod's flows are recorded during the drain window alone").holds(|| {
-        let mut world = World::new(&V4.maglev(&V4.pods));
-        let began = all(&mut world, &V4, SYN);
-        let flows = usize::from(FLOWS);
-        assert_eq!(world.recorded(), (flows, flows));
-        world.window_passes();
-        let swept = world.sweep();
-        assert_eq!((swept.flows, swept.needless, swept.replies), (0, flows, 0));
-        assert_eq!(all(&mut world, &V4, ACK), began);
-        all_restored(&mut world, &V4, &began);
-        assert_eq!(world.recorded(), (0, 0));
-    });
-    case("primary: flows by a further frontend are recorded and answered by that").holds(|| {
-        for side in SIDES {
-            let mut world = World::new(&two_frontends(&side, &side.pods)).settled();
-            let began = all(&mut world, &side, SYN);
-            assert_eq!(world.recorded(), (0, 0));
-            for n in 0..FLOWS {
-                by_another_port(&mut world, &side.segment(n, SYN).to(side.second));
+                assert_all_replies_from_vip(&mut node, &family, &backends);
+                let flows = usize::from(FLOW_COUNT);
+                assert_eq!(node.flow_and_reply_counts(), (flows, flows));
+                node.end_drain_window();
+                assert_eq!(
+                    node.sweep_flows().redundant_flows,
+                    0,
+                    "replies still need these flow entries"
+                );
             }
-            all_restored(&mut world, &side, &began);
-            let flows = usize::from(FLOWS);
-            assert_eq!(world.recorded(), (flows, flows));
-            world.window_passes();
-            assert_eq!(world.sweep().needless, 0, "their replies need them");
-        }
-    });
-    case("primary: a pod of two services has one, the other's flows are recorded").holds(|| {
-        let ([a, b, c], third) = (V4.pods, V4.third);
-        let in_turn = Service {
-            algorithm: Algorithm::RoundRobin,
-            ..maglev(&[third], &[a])
-        };
-        let services = [
-            maglev(&[WEB], &[a, b]),
-            maglev(&[V4.second], &[b, c]),
-            in_turn,
-        ];
-        let mut world = World::new(&services).settled();
-        for n in 0..FLOWS {
-            let pod = world.served(&V4.segment(n, SYN));
-            restored(&mut world, &pod, &V4.client(n), WEB);
-            // Some of its pods are answered for by the other's frontend, so all have records.
-            by_another_port(&mut world, &V4.segment(n, SYN).to(V4.second));
-            let recorded = usize::from(n) + 1;
-            assert_eq!(world.recorded(), (recorded, recorded));
-        }
-        by_another_port(&mut world, &V4.segment(0, SYN).to(third));
-    });
-    case("primary: the client alone establishes a connection that a change recorded").holds(|| {
-        let [a, b, _] = V4.pods;
-        let mut world = World::new(&V4.maglev(&[a])).settled();
-        world.serves(&V4.segment(0, SYN), a);
-        world.change(&V4.maglev(&[&format!("{a}!"), b]));
-        for _ in 0..2 {
-            world.serves(&V4.segment(0, ACK), a);
-            // One that is taken to be half open would be forgotten after a minute.
-            assert_eq!(world.state(CLIENT), "established");
-            restored(&mut world, a, CLIENT, WEB);
-        }
-        assert_eq!(world.recorded(), (1, 0));
-        // By one that begins within the window, the record tells who goes on.
-        world.served(&V4.segment(1, SYN));
-        world.window_passes();
-        assert_eq!(world.state(&V4.client(1)), "syn-sent");
-        world.served(&V4.segment(1, ACK));
-        assert_eq!(world.state(&V4.client(1)), "established");
-    });
-    case("primary: the next frontend becomes it where the first one goes").holds(|| {
-        let both = two_frontends(&V4, &V4.pods);
-        let mut world = World::new(&both).settled();
-        world.served(&V4.segment(0, SYN));
-        by_another_port(&mut world, &V4.segment(1, SYN).to(V4.second));
-        world.change(&[maglev(&[V4.second], &V4.pods)]);
-        by_another_port(&mut world, &V4.segment(1, ACK).to(V4.second));
-        assert_eq!((world.sweep().needless, world.recorded()), (0, (1, 1)));
-        let goes_on = |flags| V4.segment(3, flags).to(V4.second);
-        let (pod, client) = (&world.served(&goes_on(SYN)), &V4.client(3));
-        restored(&mut world, pod, client, V4.second);
-        // What comes first now leaves it as it is: flows rely on it.
-        world.change(&both);
-        restored(&mut world, pod, client, V4.second);
-        world.serves(&goes_on(ACK), pod);
-        by_another_port(&mut world, &V4.segment(2, SYN));
-        assert_eq!(world.recorded(), (2, 2));
-    });
-    case("primary: a pod that leaves a service keeps that one's connections").holds(|| {
-        for new in [World::new, World::leaving] {
-            let [a, b, _] = V4.pods;
-            let services = |pod| [maglev(&[WEB], &[pod]), maglev(&[V4.second], &[a])];
-            let mut world = new(&services(a)).settled();
-            world.serves(&V4.segment(0, SYN), a);
-            restored(&mut world, a, CLIENT, WEB);
-            world.change(&services(b));
+        });
+    case("stateless reverse NAT: a pod shared by services is stateless for only one of them")
+        .register(|| {
+            let ([a, b, c], third) = (V4.local_pods, V4.third_frontend);
+            let round_robin = Service {
+                algorithm: Algorithm::RoundRobin,
+                ..maglev_service(&[third], &[a])
+            };
+            let services = [
+                maglev_service(&[WEB_VIP], &[a, b]),
+                maglev_service(&[V4.second_frontend], &[b, c]),
+                round_robin,
+            ];
+            let mut node = TestNode::new(&services).after_drain_window();
+            for n in 0..FLOW_COUNT {
+                let pod = node.send_and_get_backend(&V4.tcp_to_vip(n, SYN));
+                assert_replies_from_frontend(&mut node, &pod, &V4.client_addr(n), WEB_VIP);
+                // One pod maps to the other service's frontend, so all flows here need entries.
+                assert_port_translated_flow(
+                    &mut node,
+                    &V4.tcp_to_vip(n, SYN).with_dst(V4.second_frontend),
+                );
+                let entries = usize::from(n) + 1;
+                assert_eq!(node.flow_and_reply_counts(), (entries, entries));
+            }
+            assert_port_translated_flow(&mut node, &V4.tcp_to_vip(0, SYN).with_dst(third));
+        });
+    case("stateless reverse NAT: client ACKs alone mark a flow entry as established").register(
+        || {
+            let [a, b, _] = V4.local_pods;
+            let mut node = TestNode::new(&V4.maglev_services(&[a])).after_drain_window();
+            node.assert_backend(&V4.tcp_to_vip(0, SYN), a);
+            node.set_services(&V4.maglev_services(&[&format!("{a}!"), b]));
             for _ in 0..2 {
-                world.serves(&V4.segment(0, ACK), a);
-                restored(&mut world, a, CLIENT, WEB);
-                world.window_passes();
+                node.assert_backend(&V4.tcp_to_vip(0, ACK), a);
+                // A flow that is considered half-open would expire after a minute.
+                assert_eq!(node.flow_state(CLIENT), "established");
+                assert_replies_from_frontend(&mut node, a, CLIENT, WEB_VIP);
             }
-            by_another_port(&mut world, &V4.segment(1, SYN).to(V4.second));
-        }
-    });
-    case("primary: UDP has none, and all its flows are recorded").holds(|| {
-        let mut world = World::new(&[maglev(&[&format!("{WEB}/udp")], &[POD])]).settled();
-        let answer = udp(POD, CLIENT, b"answer");
-        world.untouched(TcEgress, &answer, NotOurs);
-        world.delivers(&udp(CLIENT, WEB, b"query"), POD);
-        world.restores(&answer, WEB);
-        assert_eq!(world.recorded(), (1, 1));
-        // Nor has the TCP of a pod that is a backend for UDP.
-        world.untouched(TcEgress, &tcp(POD, CLIENT, ACK), NotOurs);
-    });
+            assert_eq!(node.flow_and_reply_counts(), (1, 0));
+            // For a connection opened during the drain window, the entry shows whether the client
+            // completes the handshake.
+            node.send_and_get_backend(&V4.tcp_to_vip(1, SYN));
+            node.end_drain_window();
+            assert_eq!(node.flow_state(&V4.client_addr(1)), "syn-sent");
+            node.send_and_get_backend(&V4.tcp_to_vip(1, ACK));
+            assert_eq!(node.flow_state(&V4.client_addr(1)), "established");
+        },
+    );
+    case("stateless reverse NAT: moves to the second frontend when the first is removed").register(
+        || {
+            let both = service_with_two_frontends(&V4, &V4.local_pods);
+            let mut node = TestNode::new(&both).after_drain_window();
+            node.send_and_get_backend(&V4.tcp_to_vip(0, SYN));
+            assert_port_translated_flow(
+                &mut node,
+                &V4.tcp_to_vip(1, SYN).with_dst(V4.second_frontend),
+            );
+            node.set_services(&[maglev_service(&[V4.second_frontend], &V4.local_pods)]);
+            assert_port_translated_flow(
+                &mut node,
+                &V4.tcp_to_vip(1, ACK).with_dst(V4.second_frontend),
+            );
+            assert_eq!(
+                (
+                    node.sweep_flows().redundant_flows,
+                    node.flow_and_reply_counts()
+                ),
+                (0, (1, 1))
+            );
+            let segment = |flags| V4.tcp_to_vip(3, flags).with_dst(V4.second_frontend);
+            let (pod, client) = (
+                &node.send_and_get_backend(&segment(SYN)),
+                &V4.client_addr(3),
+            );
+            assert_replies_from_frontend(&mut node, pod, client, V4.second_frontend);
+            // Restoring the first frontend must not change the mapping that flows depend on.
+            node.set_services(&both);
+            assert_replies_from_frontend(&mut node, pod, client, V4.second_frontend);
+            node.assert_backend(&segment(ACK), pod);
+            assert_port_translated_flow(&mut node, &V4.tcp_to_vip(2, SYN));
+            assert_eq!(node.flow_and_reply_counts(), (2, 2));
+        },
+    );
+    case("stateless reverse NAT: a pod removed from a service keeps its connections").register(
+        || {
+            for new_node in [TestNode::new, TestNode::with_gone_flows_leave] {
+                let [a, b, _] = V4.local_pods;
+                let services = |pod| {
+                    [
+                        maglev_service(&[WEB_VIP], &[pod]),
+                        maglev_service(&[V4.second_frontend], &[a]),
+                    ]
+                };
+                let mut node = new_node(&services(a)).after_drain_window();
+                node.assert_backend(&V4.tcp_to_vip(0, SYN), a);
+                assert_replies_from_frontend(&mut node, a, CLIENT, WEB_VIP);
+                node.set_services(&services(b));
+                for _ in 0..2 {
+                    node.assert_backend(&V4.tcp_to_vip(0, ACK), a);
+                    assert_replies_from_frontend(&mut node, a, CLIENT, WEB_VIP);
+                    node.end_drain_window();
+                }
+                assert_port_translated_flow(
+                    &mut node,
+                    &V4.tcp_to_vip(1, SYN).with_dst(V4.second_frontend),
+                );
+            }
+        },
+    );
+    case("stateless reverse NAT: is not used for UDP, whose local flows all get entries").register(
+        || {
+            let mut node = TestNode::new(&[maglev_service(&[&format!("{WEB_VIP}/udp")], &[POD])])
+                .after_drain_window();
+            let reply = udp(POD, CLIENT, b"answer");
+            node.assert_unchanged(TcEgress, &reply, NotOurs);
+            node.assert_dnat_to_pod(&udp(CLIENT, WEB_VIP, b"query"), POD);
+            node.assert_reverse_nat(&reply, WEB_VIP);
+            assert_eq!(node.flow_and_reply_counts(), (1, 1));
+            // TCP packets from a pod that is only a UDP backend are not translated either.
+            node.assert_unchanged(TcEgress, &tcp(POD, CLIENT, ACK), NotOurs);
+        },
+    );
 }

@@ -1,5 +1,5 @@
-//! What becomes of unrecorded flows where a service gets another table, where records are swept,
-//! and where the agent starts anew.
+//! Tests stateless flows when a service's slot table is replaced, when flow entries are swept, and
+//! when the agent restarts.
 
 use std::time::Duration;
 
@@ -8,199 +8,247 @@ use lb_model::{Service, TrafficPolicy};
 
 use crate::prelude::*;
 
-/// Two pods here and two elsewhere.
-fn four(side: &Side) -> Service {
-    let backends = [&side.pods[..2], &side.there].concat();
-    maglev(&[side.vip], &backends)
+/// Returns a Maglev service with two local and two remote pods.
+fn base_service(family: &FamilyAddrs) -> Service {
+    let backends = [&family.local_pods[..2], &family.remote_pods].concat();
+    maglev_service(&[family.vip], &backends)
 }
 
-fn larger(side: &Side) -> Service {
+fn service_with_larger_table(family: &FamilyAddrs) -> Service {
     Service {
         maglev_slots: 4093,
-        ..four(side)
+        ..base_service(family)
     }
 }
 
-fn in_turn(side: &Side) -> Service {
+fn service_with_round_robin(family: &FamilyAddrs) -> Service {
     Service {
         algorithm: Algorithm::RoundRobin,
-        ..four(side)
+        ..base_service(family)
     }
 }
 
-fn affine(side: &Side) -> Service {
+fn service_with_affinity(family: &FamilyAddrs) -> Service {
     Service {
-        affinity: Some(Duration::from_secs(600)),
-        ..four(side)
+        affinity_timeout: Some(Duration::from_secs(600)),
+        ..base_service(family)
     }
 }
 
-/// One whose backends all fail their checks.
-fn failing(side: &Side) -> Service {
-    let mut service = four(side);
+/// Returns the base service with all backends unhealthy.
+fn service_with_unhealthy_pods(family: &FamilyAddrs) -> Service {
+    let mut service = base_service(family);
     for endpoint in service.endpoints.values_mut() {
-        endpoint.condition = lb_model::Condition::Unhealthy;
+        endpoint.condition = lb_model::EndpointCondition::Unhealthy;
     }
     service
 }
 
-/// Connections that send go on by another table and back, whether both are changed within a window
-/// or each lasts for longer.
-fn go_on(table: fn(&Side) -> Service) {
-    for (side, for_long) in [(V4, false), (V6, false), (V4, true)] {
-        let mut world = World::new(&[four(&side)]).settled();
-        let began = all(&mut world, &side, SYN);
-        assert_eq!(world.recorded(), (0, 0));
-        for table in [table, four] {
-            world.change(&[table(&side)]);
-            assert_eq!(all(&mut world, &side, ACK), began);
-            if for_long {
-                world.window_passes();
+/// Asserts that active connections keep their backends when the service changes to `variant` and
+/// back, both within one drain window and across two.
+fn assert_flows_survive_table_change(variant: fn(&FamilyAddrs) -> Service) {
+    for (family, wait_for_window) in [(V4, false), (V6, false), (V4, true)] {
+        let mut node = TestNode::new(&[base_service(&family)]).after_drain_window();
+        let initial_backends = send_on_all_flows(&mut node, &family, SYN);
+        assert_eq!(node.flow_and_reply_counts(), (0, 0));
+        for build_service in [variant, base_service] {
+            node.set_services(&[build_service(&family)]);
+            assert_eq!(send_on_all_flows(&mut node, &family, ACK), initial_backends);
+            if wait_for_window {
+                node.end_drain_window();
             }
-            assert_eq!(all(&mut world, &side, ACK), began, "again");
+            assert_eq!(
+                send_on_all_flows(&mut node, &family, ACK),
+                initial_backends,
+                "again"
+            );
         }
-        world.window_passes();
-        assert_eq!(all(&mut world, &side, ACK), began, "after the window");
+        node.end_drain_window();
+        assert_eq!(
+            send_on_all_flows(&mut node, &family, ACK),
+            initial_backends,
+            "after the window"
+        );
     }
 }
 
-pub(crate) fn cases() {
-    case("another table: of another size, connections that send stay").holds(|| go_on(larger));
-    case("another table: round robin, connections that send stay").holds(|| go_on(in_turn));
-    case("another table: no pod is healthy, connections that send stay").holds(|| go_on(failing));
-    case("another table: session affinity, connections that send stay").holds(|| go_on(affine));
-    case("another table: a silent connection is treated as unknown afterwards").holds(|| {
-        let mut world = World::new(&[four(&V4)]).settled();
-        all(&mut world, &V4, SYN);
-        world.change(&[larger(&V4)]);
-        world.window_passes();
-        let fresh = (0..FLOWS).map(|n| world.would_serve(&V4.segment(n, SYN)));
-        let fresh: Vec<_> = fresh.collect();
-        assert_eq!(all(&mut world, &V4, ACK), fresh);
-        world.change(&[in_turn(&V4)]);
-        world.window_passes();
-        world.send(Xdp, &V4.segment(FLOWS, ACK), RefusedReset);
-    });
-    case("sweep: slots settle once no record names another backend").holds(|| {
-        let [a, b, c] = V4.pods;
-        let leaving = &format!("{a}!");
-        let mut world = World::new(&V4.maglev(&[a])).settled();
-        assert_eq!(world.datapath.settled(), (1021, 1021));
-        world.serves(&V4.segment(0, SYN), a);
-        world.change(&V4.maglev(&[leaving, b]));
-        assert_eq!(world.datapath.settled(), (0, 1021));
-        world.serves(&V4.segment(0, ACK), a);
-        world.serves(&V4.segment(1, SYN), b);
-        // Within the window records tell the new ones from the old ones.
-        let found = world.sweep();
-        assert_eq!((found.needless, found.unrecorded.is_empty()), (0, true));
-        assert_eq!(world.recorded().0, 2);
-        world.window_passes();
-        let stale = world.sweep();
-        assert_eq!(stale.needless, 1, "the one that is where its slot says");
-        assert_eq!(world.recorded(), (1, 0));
-        // What was found before a change says nothing after it.
-        world.change(&V4.maglev(&[leaving, b, c]));
-        assert_eq!(world.datapath.unrecorded(&stale.unrecorded), 0);
-        world.window_passes();
-        let found = world.sweep();
-        world.datapath.unrecorded(&found.unrecorded);
-        assert_eq!(world.datapath.settled(), (1020, 1021));
-        world.serves(&V4.segment(0, ACK), a);
-        assert_eq!(world.recorded(), (1, 0));
-        // Until that one is over: its pod is gone.
-        world.change(&V4.maglev(&[b, c]));
-        let found = world.sweep();
-        world.datapath.unrecorded(&found.unrecorded);
-        assert_eq!(world.datapath.settled(), (1021, 1021));
-        assert_eq!(world.recorded(), (0, 0));
-    });
-    case("restart: what began before a change stays with its pod, replies included").holds(|| {
-        for side in SIDES {
-            let [a, b, _] = side.pods;
-            let mut world = World::new(&side.maglev(&[a])).settled();
-            (0..4).for_each(|n| world.serves(&side.segment(n, SYN), a));
-            // Restored without a record, still.
-            let mut world = world.reopen();
-            restored(&mut world, a, &side.client(0), side.vip);
-            world.serves(&side.segment(0, ACK), a);
-            assert_eq!(world.recorded(), (0, 0));
-            let after = side.maglev(&[&format!("{a}!"), b]);
-            world.change(&after);
-            world.serves(&side.segment(1, ACK), a);
-            let mut world = world.reopen();
-            assert_eq!(world.change(&after).total(), 0);
-            (0..3).for_each(|n| world.serves(&side.segment(n, ACK), a));
-            world.serves(&side.segment(9, SYN), b);
-            world.window_passes();
-            (0..3).for_each(|n| world.serves(&side.segment(n, ACK), a));
-            // Too late.
-            world.serves(&side.segment(3, ACK), b);
-            assert_eq!(world.recorded().0, 4);
-            (0..3).for_each(|n| restored(&mut world, a, &side.client(n), side.vip));
-        }
-    });
-    case("restart: a former table is known to the next agent").holds(|| {
-        for side in SIDES {
-            let mut world = World::new(&[four(&side)]).settled();
-            let began = all(&mut world, &side, SYN);
-            world.change(&[larger(&side)]);
-            let mut world = world.reopen();
-            assert_eq!(world.change(&[larger(&side)]).total(), 0);
-            // Who comes next does not get its room.
-            let next = maglev(&[side.second], &side.pods[2..]);
-            world.change(&[larger(&side), next]);
-            assert_eq!(all(&mut world, &side, ACK), began);
-            world.window_passes();
-            assert_eq!(all(&mut world, &side, ACK), began);
-        }
-    });
-    case("handed over: only flows to another pod than the slot's are recorded").holds(|| {
-        for side in SIDES {
-            let mut world = World::new(&[four(&side)]).settled();
-            let mut recorded = 0;
-            for n in 0..FLOWS {
-                let own = world.would_serve(&side.segment(n, SYN));
-                let here = side.pods.contains(&&own[..]);
-                recorded += usize::from(!here);
-                let pod = world.served(&handed(side.segment(n, SYN)));
-                assert!(side.pods.contains(&&pod[..]), "never sent on");
-                assert!(!here || pod == own);
-                world.serves(&handed(side.segment(n, ACK)), &pod);
-                restored(&mut world, &pod, &side.client(n), side.vip);
+pub(crate) fn register_tests() {
+    case("slot table resized: active connections keep their backend")
+        .register(|| assert_flows_survive_table_change(service_with_larger_table));
+    case("switch from Maglev to round robin: active connections keep their backend")
+        .register(|| assert_flows_survive_table_change(service_with_round_robin));
+    case("all pods become unhealthy: active connections keep their backend")
+        .register(|| assert_flows_survive_table_change(service_with_unhealthy_pods));
+    case("session affinity enabled: active connections keep their backend")
+        .register(|| assert_flows_survive_table_change(service_with_affinity));
+    case("slot table replaced: a connection idle for the drain window loses its backend").register(
+        || {
+            let mut node = TestNode::new(&[base_service(&V4)]).after_drain_window();
+            send_on_all_flows(&mut node, &V4, SYN);
+            node.set_services(&[service_with_larger_table(&V4)]);
+            node.end_drain_window();
+            let new_backends =
+                (0..FLOW_COUNT).map(|n| node.dry_run_backend(&V4.tcp_to_vip(n, SYN)));
+            let new_backends: Vec<_> = new_backends.collect();
+            assert_eq!(send_on_all_flows(&mut node, &V4, ACK), new_backends);
+            node.set_services(&[service_with_round_robin(&V4)]);
+            node.end_drain_window();
+            node.assert_verdict(Xdp, &V4.tcp_to_vip(FLOW_COUNT, ACK), RefusedReset);
+        },
+    );
+    case("sweep: a slot becomes stateless once no flow entry names another backend").register(
+        || {
+            let [a, b, c] = V4.local_pods;
+            let draining = &format!("{a}!");
+            let mut node = TestNode::new(&V4.maglev_services(&[a])).after_drain_window();
+            assert_eq!(node.datapath.count_stateless_slots(), (1021, 1021));
+            node.assert_backend(&V4.tcp_to_vip(0, SYN), a);
+            node.set_services(&V4.maglev_services(&[draining, b]));
+            assert_eq!(node.datapath.count_stateless_slots(), (0, 1021));
+            node.assert_backend(&V4.tcp_to_vip(0, ACK), a);
+            node.assert_backend(&V4.tcp_to_vip(1, SYN), b);
+            // During the drain window, flow entries distinguish new connections from old ones.
+            let swept = node.sweep_flows();
+            assert_eq!(
+                (swept.redundant_flows, swept.drained_slots.is_empty()),
+                (0, true)
+            );
+            assert_eq!(node.flow_and_reply_counts().0, 2);
+            node.end_drain_window();
+            let stale = node.sweep_flows();
+            assert_eq!(
+                stale.redundant_flows, 1,
+                "the entry whose backend matches its slot"
+            );
+            assert_eq!(node.flow_and_reply_counts(), (1, 0));
+            // The result of a sweep is invalid after a later change.
+            node.set_services(&V4.maglev_services(&[draining, b, c]));
+            assert_eq!(node.datapath.mark_slots_stateless(&stale.drained_slots), 0);
+            node.end_drain_window();
+            let swept = node.sweep_flows();
+            node.datapath.mark_slots_stateless(&swept.drained_slots);
+            assert_eq!(node.datapath.count_stateless_slots(), (1020, 1021));
+            node.assert_backend(&V4.tcp_to_vip(0, ACK), a);
+            assert_eq!(node.flow_and_reply_counts(), (1, 0));
+            // The last slot becomes stateless when the remaining flow's pod is removed.
+            node.set_services(&V4.maglev_services(&[b, c]));
+            let swept = node.sweep_flows();
+            node.datapath.mark_slots_stateless(&swept.drained_slots);
+            assert_eq!(node.datapath.count_stateless_slots(), (1021, 1021));
+            assert_eq!(node.flow_and_reply_counts(), (0, 0));
+        },
+    );
+    case("agent restart: flows from before a change keep their pod and reverse NAT").register(
+        || {
+            for family in FAMILIES {
+                let [a, b, _] = family.local_pods;
+                let mut node = TestNode::new(&family.maglev_services(&[a])).after_drain_window();
+                (0..4).for_each(|n| node.assert_backend(&family.tcp_to_vip(n, SYN), a));
+                // Stateless reverse NAT still works after the restart.
+                let mut node = node.restart_agent();
+                assert_replies_from_frontend(&mut node, a, &family.client_addr(0), family.vip);
+                node.assert_backend(&family.tcp_to_vip(0, ACK), a);
+                assert_eq!(node.flow_and_reply_counts(), (0, 0));
+                let after = family.maglev_services(&[&format!("{a}!"), b]);
+                node.set_services(&after);
+                node.assert_backend(&family.tcp_to_vip(1, ACK), a);
+                let mut node = node.restart_agent();
+                assert_eq!(node.set_services(&after).total(), 0);
+                (0..3).for_each(|n| node.assert_backend(&family.tcp_to_vip(n, ACK), a));
+                node.assert_backend(&family.tcp_to_vip(9, SYN), b);
+                node.end_drain_window();
+                (0..3).for_each(|n| node.assert_backend(&family.tcp_to_vip(n, ACK), a));
+                // This flow was idle for the whole drain window, so it moves to the new pod.
+                node.assert_backend(&family.tcp_to_vip(3, ACK), b);
+                assert_eq!(node.flow_and_reply_counts().0, 4);
+                (0..3).for_each(|n| {
+                    assert_replies_from_frontend(&mut node, a, &family.client_addr(n), family.vip)
+                });
             }
-            assert!(recorded > 0 && recorded < FLOWS.into());
-            assert_eq!(world.recorded(), (recorded, 0));
+        },
+    );
+    case("agent restart: connections still use the service's previous slot table").register(|| {
+        for family in FAMILIES {
+            let mut node = TestNode::new(&[base_service(&family)]).after_drain_window();
+            let initial_backends = send_on_all_flows(&mut node, &family, SYN);
+            node.set_services(&[service_with_larger_table(&family)]);
+            let mut node = node.restart_agent();
+            assert_eq!(
+                node.set_services(&[service_with_larger_table(&family)])
+                    .total(),
+                0
+            );
+            // A new service must not be allocated the slots of the previous table.
+            let next = maglev_service(&[family.second_frontend], &family.local_pods[2..]);
+            node.set_services(&[service_with_larger_table(&family), next]);
+            assert_eq!(send_on_all_flows(&mut node, &family, ACK), initial_backends);
+            node.end_drain_window();
+            assert_eq!(send_on_all_flows(&mut node, &family, ACK), initial_backends);
         }
     });
-    case("handed over: who came to a pod before it gave way stays with it").holds(|| {
-        let [a, b, _] = V4.pods;
-        let mut world = World::new(&V4.maglev(&[a])).settled();
-        world.change(&V4.maglev(&[&format!("{a}!"), b, V4.there[0]]));
-        for n in 0..FLOWS {
-            world.serves(&handed(V4.segment(n, ACK)), a);
-            world.serves(&handed(V4.segment(FLOWS + n, SYN)), b);
-        }
-    });
-    case("shared VIPs: flows that another node cannot find by hash are recorded").holds(|| {
-        let dsr = maglev(&[WEB], &V4.pods);
-        let nat = Service {
-            elsewhere: Mode::Nat,
-            ..dsr.clone()
-        };
-        let of_node = Service {
-            external_policy: TrafficPolicy::Local,
-            ..dsr.clone()
-        };
-        let flows = usize::from(FLOWS);
-        for (service, recorded) in [(nat, flows), (of_node, flows), (dsr, 0)] {
-            // Alone, no node can disagree.
-            for (new, recorded) in [(World::shared as fn(&[_]) -> _, recorded), (World::new, 0)] {
-                let mut world = new(std::slice::from_ref(&service)).settled();
-                let began = all(&mut world, &V4, SYN);
-                assert_eq!(all(&mut world, &V4, ACK), began);
-                assert_eq!(world.recorded(), (recorded, recorded));
+    case("DSR from a peer: a flow gets an entry only if its pod differs from its slot's").register(
+        || {
+            for family in FAMILIES {
+                let mut node = TestNode::new(&[base_service(&family)]).after_drain_window();
+                let mut entries = 0;
+                for n in 0..FLOW_COUNT {
+                    let slot_backend = node.dry_run_backend(&family.tcp_to_vip(n, SYN));
+                    let is_local = family.local_pods.contains(&&slot_backend[..]);
+                    entries += usize::from(!is_local);
+                    let pod = node.send_and_get_backend(&from_dsr_peer(family.tcp_to_vip(n, SYN)));
+                    assert!(
+                        family.local_pods.contains(&&pod[..]),
+                        "the packet must not be forwarded again"
+                    );
+                    assert!(!is_local || pod == slot_backend);
+                    node.assert_backend(&from_dsr_peer(family.tcp_to_vip(n, ACK)), &pod);
+                    assert_replies_from_frontend(
+                        &mut node,
+                        &pod,
+                        &family.client_addr(n),
+                        family.vip,
+                    );
+                }
+                assert!(entries > 0 && entries < FLOW_COUNT.into());
+                assert_eq!(node.flow_and_reply_counts(), (entries, 0));
             }
-        }
-    });
+        },
+    );
+    case("DSR from a peer: existing flows stay on a draining pod, new flows avoid it").register(
+        || {
+            let [a, b, _] = V4.local_pods;
+            let mut node = TestNode::new(&V4.maglev_services(&[a])).after_drain_window();
+            node.set_services(&V4.maglev_services(&[&format!("{a}!"), b, V4.remote_pods[0]]));
+            for n in 0..FLOW_COUNT {
+                node.assert_backend(&from_dsr_peer(V4.tcp_to_vip(n, ACK)), a);
+                node.assert_backend(&from_dsr_peer(V4.tcp_to_vip(FLOW_COUNT + n, SYN)), b);
+            }
+        },
+    );
+    case("shared VIPs: flows that other nodes cannot derive from the hash get an entry").register(
+        || {
+            let dsr = maglev_service(&[WEB_VIP], &V4.local_pods);
+            let nat = Service {
+                remote_mode: Mode::Nat,
+                ..dsr.clone()
+            };
+            let local_policy = Service {
+                external_policy: TrafficPolicy::Local,
+                ..dsr.clone()
+            };
+            let flows = usize::from(FLOW_COUNT);
+            for (service, entries) in [(nat, flows), (local_policy, flows), (dsr, 0)] {
+                // On a single node no other node can choose differently, so no entries are needed.
+                for (new_node, entries) in [
+                    (TestNode::with_shared_vips as fn(&[_]) -> _, entries),
+                    (TestNode::new, 0),
+                ] {
+                    let mut node = new_node(std::slice::from_ref(&service)).after_drain_window();
+                    let initial_backends = send_on_all_flows(&mut node, &V4, SYN);
+                    assert_eq!(send_on_all_flows(&mut node, &V4, ACK), initial_backends);
+                    assert_eq!(node.flow_and_reply_counts(), (entries, entries));
+                }
+            }
+        },
+    );
 }

@@ -1,223 +1,293 @@
-//! VIPs that come from another node: what began there goes back, also where slots tell where
-//! flows go.
+//! Tests VIP takeover: connections that started on the previous owner are forwarded back to it,
+//! even for services whose flows are normally stateless.
 
 use lb_common::Algorithm;
 
 use crate::{
-    common::node::{find, is_at, neighbour_mac},
-    icmp_errors::about_reply,
+    common::node::{find_device, neighbour_mac, set_static_neighbour},
+    icmp_errors::icmp_error_about_reply,
     prelude::*,
 };
 
-/// nuc02.
-const OTHER: Option<&str> = Some("192.168.56.102");
-/// The sender's address where a frame goes back to the node that had the VIP before: of this
-/// node, of nuc02, and of both where it has come back once already.
-const BACK_FROM_HERE: [u8; 6] = [0x6e, 0x61, 0x73, 0, 0, 0x65];
-const BACK_FROM_PEER: [u8; 6] = [0x6e, 0x61, 0x73, 0, 0, 0x66];
-const LAST_BACK_FROM_HERE: [u8; 6] = [0x6e, 0x61, 0x74, 0, 0, 0x65];
-const LAST_BACK_FROM_PEER: [u8; 6] = [0x6e, 0x61, 0x74, 0, 0, 0x66];
+/// IP address of the previous owner in these tests, the peer nuc02.
+const PREVIOUS_OWNER: Option<&str> = Some("192.168.56.102");
+/// Source MAC addresses of frames that this node or the peer nuc02 forwards to the VIP's previous
+/// owner, on the first and on the last allowed hop.
+const OWN_FIRST_HOP_MAC: [u8; 6] = [0x6e, 0x61, 0x73, 0, 0, 0x65];
+const PEER_FIRST_HOP_MAC: [u8; 6] = [0x6e, 0x61, 0x73, 0, 0, 0x66];
+const OWN_LAST_HOP_MAC: [u8; 6] = [0x6e, 0x61, 0x74, 0, 0, 0x65];
+const PEER_LAST_HOP_MAC: [u8; 6] = [0x6e, 0x61, 0x74, 0, 0, 0x66];
 
-/// A segment of flow `n` goes to where the VIP was before.
+/// Asserts that an ACK of flow `n` is forwarded to the VIP's previous owner.
 #[track_caller]
-fn goes_back(world: &mut World, side: &Side, n: u16) {
-    let packet = side.segment(n, ACK);
-    let out = packet.clone().link(BACK_FROM_HERE, REMOTE_MAC);
-    world.expect(Xdp, &packet, Returned, &out);
+fn assert_sent_to_previous_owner(node: &mut TestNode, family: &FamilyAddrs, n: u16) {
+    let packet = family.tcp_to_vip(n, ACK);
+    let out = packet.clone().with_macs(OWN_FIRST_HOP_MAC, REMOTE_MAC);
+    node.assert_output(Xdp, &packet, Returned, &out);
 }
 
-/// A node that has had the service for long and has never had the VIP.
-fn world(side: &Side) -> World {
-    let backends = [&side.pods[..2], &side.there[..]].concat();
-    World::shared(&[maglev(&[side.vip], &backends)]).settled()
+/// Returns a node whose Maglev service is past its drain window, and which has never owned the VIP.
+fn standby_node(family: &FamilyAddrs) -> TestNode {
+    let backends = [&family.local_pods[..2], &family.remote_pods[..]].concat();
+    TestNode::with_shared_vips(&[maglev_service(&[family.vip], &backends)]).after_drain_window()
 }
 
-pub(crate) fn cases() {
-    case("moved: a connection that is not known goes back to where the VIP was").holds(|| {
-        let services = SIDES.map(|side| side.services(&side.pods[..1]));
-        let mut world = World::new(&services.concat());
-        world.take_over_from(OTHER);
-        for side in SIDES {
-            for stray in [
-                side.segment(0, ACK).payload(b"more"),
-                side.segment(0, FIN | ACK),
-                // An error about such a connection goes there, too.
-                about_reply(&side, 0, side.vip),
-            ] {
-                let out = stray.clone().link(BACK_FROM_HERE, REMOTE_MAC);
-                for hook in [Xdp, TcIngress, Xdp] {
-                    world.expect(hook, &stray, Returned, &out);
+pub(crate) fn register_tests() {
+    case("takeover: an unknown connection is forwarded to the VIP's previous owner").register(
+        || {
+            let services =
+                FAMILIES.map(|family| family.tcp_and_udp_services(&family.local_pods[..1]));
+            let mut node = TestNode::new(&services.concat());
+            node.take_over_from(PREVIOUS_OWNER);
+            for family in FAMILIES {
+                for stray in [
+                    family.tcp_to_vip(0, ACK).with_payload(b"more"),
+                    family.tcp_to_vip(0, FIN | ACK),
+                    // An ICMP error about an unknown connection is forwarded too.
+                    icmp_error_about_reply(&family, 0, family.vip),
+                ] {
+                    let out = stray.clone().with_macs(OWN_FIRST_HOP_MAC, REMOTE_MAC);
+                    for hook in [Xdp, TcIngress, Xdp] {
+                        node.assert_output(hook, &stray, Returned, &out);
+                    }
+                }
+                assert_eq!(node.flow_and_reply_counts(), (0, 0));
+                // A packet routed by the previous owner itself is reset: it has given up the VIP.
+                let routed = family.tcp_to_vip(0, ACK).with_macs(REMOTE_MAC, NODE_MAC);
+                node.assert_verdict(Xdp, &routed, RefusedReset);
+            }
+            // New flows are created on this node and stay here.
+            for family in FAMILIES {
+                let query = udp(&family.client_addr(0), family.vip, b"query");
+                for packet in [family.tcp_to_vip(0, SYN), family.tcp_to_vip(0, ACK), query] {
+                    node.assert_dnat_to_pod(&packet, family.local_pods[0]);
                 }
             }
-            assert_eq!(world.recorded(), (0, 0));
-            // From the very node that it would go to: that one knows no such VIP any more.
-            let routed = side.segment(0, ACK).link(REMOTE_MAC, NODE_MAC);
-            world.send(Xdp, &routed, RefusedReset);
-        }
-        // What begins, begins here, and is known from then on.
-        for side in SIDES {
-            let query = udp(&side.client(0), side.vip, b"query");
-            for packet in [side.segment(0, SYN), side.segment(0, ACK), query] {
-                world.delivers(&packet, side.pods[0]);
-            }
-        }
-        // A second agent over the same maps goes on so, until it is told otherwise.
-        let mut world = world.reopen();
-        goes_back(&mut world, &V6, 1);
-        world.take_over_from(None);
-        world.send(Xdp, &V6.segment(1, ACK), RefusedReset);
-    });
-    case("moved: what comes back is served as it began, or as by anybody").holds(came_back);
-    case("moved: from one that is away nobody takes connections, and others go on").holds(|| {
-        let mut maglev = service(&[WEB], &V4.there[..1]);
-        maglev.algorithm = Algorithm::Maglev;
-        let mut world = World::new(&[maglev, service(&[V4.second], &[POD])]);
-        world.take_over_from(Some("192.168.56.250"));
-        // TC finds that the neighbour does not answer either.
-        world.untouched(Xdp, &V4.segment(0, ACK), LeftToTc);
-        world.send(TcIngress, &V4.segment(0, ACK), ForwardNat);
-        world.send(TcIngress, &tcp(CLIENT, V4.second, ACK), RefusedReset);
-    });
-    case("takeover: connections of before go back until they end, new ones stay").holds(|| {
-        for side in SIDES {
-            let mut world = world(&side);
-            world.take_over_from(OTHER);
-            assert_eq!(world.datapath.settled(), (0, 1021));
-            for _ in 0..2 {
-                goes_back(&mut world, &side, 0);
-            }
-            assert_eq!(world.recorded().0, 1);
-            // What begins here stays here, and is recorded for as long as not all is known.
-            let here = world.served(&side.segment(1, SYN));
-            assert_eq!(world.served(&side.segment(1, ACK)), here);
-            assert_eq!(world.recorded().0, 2);
-            world.window_passes();
-            goes_back(&mut world, &side, 0);
-            assert_eq!(world.served(&side.segment(1, ACK)), here);
-            // A scan settles all slots but that of the connection which still goes back.
-            let found = world.sweep();
-            assert_eq!((found.flows, found.needless), (0, 1));
-            assert_eq!(world.datapath.unrecorded(&found.unrecorded), 1020);
-            goes_back(&mut world, &side, 0);
-            assert_eq!(world.served(&side.segment(1, ACK)), here);
-            assert_eq!(world.recorded().0, 1);
-            // It opens one anew by the same ports: that begins here.
-            let anew = world.served(&side.segment(0, SYN));
-            assert_eq!(world.served(&side.segment(0, ACK)), anew);
-        }
-    });
-    case("takeover: where the node before is lost, the hash tells where flows go on").holds(|| {
-        let mut world = world(&V4);
-        let began = all(&mut world, &V4, SYN);
-        world.take_over_from(OTHER);
-        goes_back(&mut world, &V4, 0);
-        // Nobody else knows more than the hash by then.
-        world.take_over_from(None);
-        assert_eq!(all(&mut world, &V4, ACK), began);
-        assert_eq!(world.sweep().flows, 0, "it is this node's by now");
-        world.window_passes();
-        let found = world.sweep();
-        assert_eq!(found.needless, usize::from(FLOWS));
-        // Who is asked for is told at every change among nodes, mostly with nothing new.
-        let (nobody, nothing) = Default::default();
-        world.datapath.set_formers(&nobody, &nothing).unwrap();
-        assert_eq!(world.datapath.unrecorded(&found.unrecorded), 1021);
-        assert_eq!(all(&mut world, &V4, ACK), began);
-        assert_eq!(world.recorded(), (0, 0));
-    });
-    case("takeover: what the node before hands over is served here from then on").holds(|| {
-        let mut world = world(&V4);
-        world.take_over_from(OTHER);
-        for n in 0..FLOWS {
-            goes_back(&mut world, &V4, n);
-            // That node hands over what is for a pod of this one.
-            let pod = world.served(&handed(V4.segment(n, ACK)));
-            assert_eq!(world.served(&V4.segment(n, ACK)), pod, "at once");
-        }
-    });
-    case("takeover: what a node that died had handed over stays with its pods").holds(|| {
-        let mut world = world(&V4);
-        // Of some the slot names a backend elsewhere: their node saw another table.
-        let pods: Vec<_> = (0..FLOWS)
-            .map(|n| world.served(&handed(V4.segment(n, SYN))))
-            .collect();
-        world.take_over_from(None);
-        for _ in 0..2 {
-            assert_eq!(all(&mut world, &V4, ACK), pods);
-            let found = world.sweep();
-            let settled = world.datapath.unrecorded(&found.unrecorded);
-            assert!(world.recorded().0 > 0 && settled < 1021, "{settled} slots");
-        }
-        assert!(world.datapath.settled().0 > 900);
-    });
-    case("takeover: connections of a service that is known later go back, too").holds(|| {
-        let mut world = World::shared(&[]);
-        world.take_over_from(OTHER);
-        world.change(&[maglev(&[WEB], &V4.pods)]);
-        goes_back(&mut world, &V4, 0);
-        world.served(&V4.segment(1, SYN));
-        assert_eq!(world.recorded().0, 2);
-        // A change in between does not make it this node's.
-        world.change(&[maglev(&[WEB], &V4.pods[..1])]);
-        goes_back(&mut world, &V4, 0);
-        goes_back(&mut world, &V4, 2);
-        assert_eq!(world.datapath.settled().0, 0);
-    });
-    case("takeover: a connection of another node does not go by the nat of a moment ago").holds(
-        || {
-            let direct = maglev(&[WEB], &V4.there[..1]);
-            // Until this node knows the way to the pod's node.
-            let mut by_nat = direct.clone();
-            by_nat.elsewhere = lb_common::Mode::Nat;
-            let mut world = World::shared(&[by_nat]);
-            world.take_over_from(OTHER);
-            world.change(&[direct]);
-            let stray = V4.segment(0, ACK).link(LAST_BACK_FROM_PEER, NODE_MAC);
-            world.send(Xdp, &stray, ForwardDsr);
+            // A restarted agent keeps forwarding until the previous owner is cleared.
+            let mut node = node.restart_agent();
+            assert_sent_to_previous_owner(&mut node, &V6, 1);
+            node.take_over_from(None);
+            node.assert_verdict(Xdp, &V6.tcp_to_vip(1, ACK), RefusedReset);
         },
     );
-    case("takeover: records of what went to a node that is lost are swept").holds(|| {
-        let mut world = world(&V4);
-        world.take_over_from(OTHER);
-        goes_back(&mut world, &V4, 0);
-        world.take_over_from(None);
-        assert_eq!((world.sweep().flows, world.recorded().0), (1, 0));
+    case("takeover: the previous owner serves its known flows and passes on or resets others")
+        .register(check_packets_from_new_owner);
+    case("takeover: if the previous owner is unreachable, Maglev serves and round robin resets")
+        .register(|| {
+            let mut maglev = rr_service(&[WEB_VIP], &V4.remote_pods[..1]);
+            maglev.algorithm = Algorithm::Maglev;
+            let mut node = TestNode::new(&[maglev, rr_service(&[V4.second_frontend], &[POD])]);
+            node.take_over_from(Some("192.168.56.250"));
+            // XDP leaves the packet to TC, which cannot resolve the neighbour either.
+            node.assert_unchanged(Xdp, &V4.tcp_to_vip(0, ACK), LeftToTc);
+            node.assert_verdict(TcIngress, &V4.tcp_to_vip(0, ACK), ForwardNat);
+            node.assert_verdict(
+                TcIngress,
+                &tcp(CLIENT, V4.second_frontend, ACK),
+                RefusedReset,
+            );
+        });
+    case("takeover: old connections stay on the previous owner, new ones stay local").register(
+        || {
+            for family in FAMILIES {
+                let mut node = standby_node(&family);
+                node.take_over_from(PREVIOUS_OWNER);
+                assert_eq!(node.datapath.count_stateless_slots(), (0, 1021));
+                for _ in 0..2 {
+                    assert_sent_to_previous_owner(&mut node, &family, 0);
+                }
+                assert_eq!(node.flow_and_reply_counts().0, 1);
+                // A new connection stays here, and has a flow entry during the drain window.
+                let backend = node.send_and_get_backend(&family.tcp_to_vip(1, SYN));
+                assert_eq!(
+                    node.send_and_get_backend(&family.tcp_to_vip(1, ACK)),
+                    backend
+                );
+                assert_eq!(node.flow_and_reply_counts().0, 2);
+                node.end_drain_window();
+                assert_sent_to_previous_owner(&mut node, &family, 0);
+                assert_eq!(
+                    node.send_and_get_backend(&family.tcp_to_vip(1, ACK)),
+                    backend
+                );
+                // A sweep makes every slot stateless, except that of the connection which is still
+                // forwarded.
+                let swept = node.sweep_flows();
+                assert_eq!((swept.expired_flows, swept.redundant_flows), (0, 1));
+                assert_eq!(
+                    node.datapath.mark_slots_stateless(&swept.drained_slots),
+                    1020
+                );
+                assert_sent_to_previous_owner(&mut node, &family, 0);
+                assert_eq!(
+                    node.send_and_get_backend(&family.tcp_to_vip(1, ACK)),
+                    backend
+                );
+                assert_eq!(node.flow_and_reply_counts().0, 1);
+                // A new SYN on the same tuple starts a connection on this node.
+                let new_backend = node.send_and_get_backend(&family.tcp_to_vip(0, SYN));
+                assert_eq!(
+                    node.send_and_get_backend(&family.tcp_to_vip(0, ACK)),
+                    new_backend
+                );
+            }
+        },
+    );
+    case("takeover: if the previous owner dies, its flows continue by Maglev hash").register(
+        || {
+            let mut node = standby_node(&V4);
+            let initial_backends = send_on_all_flows(&mut node, &V4, SYN);
+            node.take_over_from(PREVIOUS_OWNER);
+            assert_sent_to_previous_owner(&mut node, &V4, 0);
+            // Once the previous owner is lost, only the hash can identify a flow's backend.
+            node.take_over_from(None);
+            assert_eq!(send_on_all_flows(&mut node, &V4, ACK), initial_backends);
+            assert_eq!(
+                node.sweep_flows().expired_flows,
+                0,
+                "the flow now belongs to this node"
+            );
+            node.end_drain_window();
+            let swept = node.sweep_flows();
+            assert_eq!(swept.redundant_flows, usize::from(FLOW_COUNT));
+            // The agent sets the previous owners on every membership change. An update that changes
+            // nothing must not invalidate the sweep.
+            let (no_owners, no_vips) = Default::default();
+            node.datapath
+                .set_previous_owners(&no_owners, &no_vips)
+                .unwrap();
+            assert_eq!(
+                node.datapath.mark_slots_stateless(&swept.drained_slots),
+                1021
+            );
+            assert_eq!(send_on_all_flows(&mut node, &V4, ACK), initial_backends);
+            assert_eq!(node.flow_and_reply_counts(), (0, 0));
+        },
+    );
+    case("takeover: a flow that the previous owner returns by DSR is then served locally")
+        .register(|| {
+            let mut node = standby_node(&V4);
+            node.take_over_from(PREVIOUS_OWNER);
+            for n in 0..FLOW_COUNT {
+                assert_sent_to_previous_owner(&mut node, &V4, n);
+                // The previous owner forwards the packet by DSR, because its backend is here.
+                let pod = node.send_and_get_backend(&from_dsr_peer(V4.tcp_to_vip(n, ACK)));
+                assert_eq!(
+                    node.send_and_get_backend(&V4.tcp_to_vip(n, ACK)),
+                    pod,
+                    "without a detour through the previous owner"
+                );
+            }
+        });
+    case("takeover: DSR flows from a node that has died keep their local pods").register(|| {
+        let mut node = standby_node(&V4);
+        // Some of these flows hash to a remote backend here, as if the peer had used a different
+        // slot table.
+        let pods: Vec<_> = (0..FLOW_COUNT)
+            .map(|n| node.send_and_get_backend(&from_dsr_peer(V4.tcp_to_vip(n, SYN))))
+            .collect();
+        node.take_over_from(None);
+        for _ in 0..2 {
+            assert_eq!(send_on_all_flows(&mut node, &V4, ACK), pods);
+            let swept = node.sweep_flows();
+            let stateless_slots = node.datapath.mark_slots_stateless(&swept.drained_slots);
+            assert!(
+                node.flow_and_reply_counts().0 > 0 && stateless_slots < 1021,
+                "{stateless_slots} slots"
+            );
+        }
+        assert!(node.datapath.count_stateless_slots().0 > 900);
     });
+    case("takeover: also forwards old connections of a service that is added later").register(
+        || {
+            let mut node = TestNode::with_shared_vips(&[]);
+            node.take_over_from(PREVIOUS_OWNER);
+            node.set_services(&[maglev_service(&[WEB_VIP], &V4.local_pods)]);
+            assert_sent_to_previous_owner(&mut node, &V4, 0);
+            node.send_and_get_backend(&V4.tcp_to_vip(1, SYN));
+            assert_eq!(node.flow_and_reply_counts().0, 2);
+            // A backend change does not stop the forwarding to the previous owner.
+            node.set_services(&[maglev_service(&[WEB_VIP], &V4.local_pods[..1])]);
+            assert_sent_to_previous_owner(&mut node, &V4, 0);
+            assert_sent_to_previous_owner(&mut node, &V4, 2);
+            assert_eq!(node.datapath.count_stateless_slots().0, 0);
+        },
+    );
+    case("takeover: an unknown flow uses DSR even if the service was just in NAT mode").register(
+        || {
+            let dsr_service = maglev_service(&[WEB_VIP], &V4.remote_pods[..1]);
+            // The service uses NAT until this node has resolved the pod's node.
+            let mut nat_service = dsr_service.clone();
+            nat_service.remote_mode = lb_common::Mode::Nat;
+            let mut node = TestNode::with_shared_vips(&[nat_service]);
+            node.take_over_from(PREVIOUS_OWNER);
+            node.set_services(&[dsr_service]);
+            let stray = V4.tcp_to_vip(0, ACK).with_macs(PEER_LAST_HOP_MAC, NODE_MAC);
+            node.assert_verdict(Xdp, &stray, ForwardDsr);
+        },
+    );
+    case("takeover: a sweep removes flow entries that point to a dead previous owner").register(
+        || {
+            let mut node = standby_node(&V4);
+            node.take_over_from(PREVIOUS_OWNER);
+            assert_sent_to_previous_owner(&mut node, &V4, 0);
+            node.take_over_from(None);
+            assert_eq!(
+                (
+                    node.sweep_flows().expired_flows,
+                    node.flow_and_reply_counts().0
+                ),
+                (1, 0)
+            );
+        },
+    );
 }
 
-fn came_back() {
-    let back = |n, flags| V4.segment(n, flags).link(BACK_FROM_PEER, NODE_MAC);
-    let nat = "192.168.56.12:80";
-    let there = V4.there[0];
-    let mut world = World::new(&[
-        dsr(service(&[WEB], &[POD, there])),
-        service(&[nat], &[REMOTE]),
+fn check_packets_from_new_owner() {
+    let from_new_owner = |n, flags| {
+        V4.tcp_to_vip(n, flags)
+            .with_macs(PEER_FIRST_HOP_MAC, NODE_MAC)
+    };
+    let nat_frontend = "192.168.56.12:80";
+    let remote_pod = V4.remote_pods[0];
+    let mut node = TestNode::new(&[
+        with_dsr(rr_service(&[WEB_VIP], &[POD, remote_pod])),
+        rr_service(&[nat_frontend], &[REMOTE]),
     ]);
-    // Both nodes have had it: frames go back once.
-    world.take_over_from(OTHER);
-    let pods = [ForwardLocal, ForwardDsr];
-    for (n, verdict) in (0..).zip(pods) {
-        world.send(Xdp, &V4.segment(n, SYN), verdict);
+    // Each node is the other's previous owner; frames must not loop between them.
+    node.take_over_from(PREVIOUS_OWNER);
+    let verdicts = [ForwardLocal, ForwardDsr];
+    for (n, verdict) in (0..).zip(verdicts) {
+        node.assert_verdict(Xdp, &V4.tcp_to_vip(n, SYN), verdict);
     }
-    let source = world.goes_by_nat(Xdp, &tcp(CLIENT, nat, SYN), REMOTE);
-    for (n, verdict) in (0..).zip(pods) {
-        world.send(Xdp, &back(n, ACK), verdict);
+    let source = node.assert_nat_forward(Xdp, &tcp(CLIENT, nat_frontend, SYN), REMOTE);
+    for (n, verdict) in (0..).zip(verdicts) {
+        node.assert_verdict(Xdp, &from_new_owner(n, ACK), verdict);
     }
-    let again = world.goes_by_nat(Xdp, &back(0, ACK).to(nat), REMOTE);
+    let again =
+        node.assert_nat_forward(Xdp, &from_new_owner(0, ACK).with_dst(nat_frontend), REMOTE);
     assert_eq!(again, source);
-    // What is not known here either goes back once more, and then is refused: by the way to
-    // the client, since it did not come from there.
-    world.take_over_from(Some("192.168.56.109"));
-    let third = neighbour_mac(find("uplink"), 109);
-    is_at([192, 168, 56, 109].into(), third, "uplink");
-    let out = V4.segment(9, ACK).link(LAST_BACK_FROM_HERE, third);
-    world.expect(Xdp, &back(9, ACK), Returned, &out);
+    // A flow that is unknown here too is forwarded one more hop, and is reset after that. The RST
+    // is routed to the client, because the frame came from a peer.
+    node.take_over_from(Some("192.168.56.109"));
+    let third_node_mac = neighbour_mac(find_device("uplink"), 109);
+    set_static_neighbour([192, 168, 56, 109].into(), third_node_mac, "uplink");
+    let out = V4
+        .tcp_to_vip(9, ACK)
+        .with_macs(OWN_LAST_HOP_MAC, third_node_mac);
+    node.assert_output(Xdp, &from_new_owner(9, ACK), Returned, &out);
     let to_client = [CLIENT_MAC, NODE_MAC].concat();
-    let last = V4.segment(9, ACK).link(LAST_BACK_FROM_PEER, NODE_MAC);
-    assert_eq!(world.send(Xdp, &last, RefusedReset)[..12], to_client);
-    // So it is with what a peer handed over and lost its backend here.
-    world.send(Xdp, &handed(V4.segment(0, SYN)), ForwardLocal);
-    world.change(&[dsr(service(&[WEB], &[there]))]);
-    let orphan = handed(V4.segment(0, ACK));
-    assert_eq!(world.send(Xdp, &orphan, RefusedReset)[..12], to_client);
+    let last = V4.tcp_to_vip(9, ACK).with_macs(PEER_LAST_HOP_MAC, NODE_MAC);
+    assert_eq!(
+        node.assert_verdict(Xdp, &last, RefusedReset)[..12],
+        to_client
+    );
+    // The RST is also routed to the client for a DSR flow whose local backend was removed.
+    node.assert_verdict(Xdp, &from_dsr_peer(V4.tcp_to_vip(0, SYN)), ForwardLocal);
+    node.set_services(&[with_dsr(rr_service(&[WEB_VIP], &[remote_pod]))]);
+    let orphan = from_dsr_peer(V4.tcp_to_vip(0, ACK));
+    assert_eq!(
+        node.assert_verdict(Xdp, &orphan, RefusedReset)[..12],
+        to_client
+    );
 }

@@ -1,4 +1,4 @@
-//! The node under test with a datapath that `compile` fills, and the checks of single packets.
+//! The node under test: a datapath filled by `compile`, and assertions on single packets.
 
 use std::{
     collections::BTreeMap,
@@ -12,56 +12,58 @@ use std::{
 
 use aya::maps::HashMap;
 use lb_common::{
-    Algorithm, Direct, Hook, Protocol, Tuple, Verdict, config::DEFAULT_SNAT_PORTS, maglev,
+    Algorithm, Hook, PodIpConnection, Protocol, Tuple, Verdict, config::DEFAULT_SNAT_PORTS, maglev,
 };
-use lb_model::{Condition, Desired, Endpoint, Frontend, Service, ServiceName, Snat, Surroundings};
+use lb_model::{
+    DesiredState, Endpoint, EndpointCondition, Frontend, NodeFacts, Service, ServiceName, Snat,
+};
 use lb_node::{
     compile::compile,
-    datapath::{Applied, DatapathError, GoneFlows, Options, Swept},
+    datapath::{DatapathError, Options, RemovedBackendPolicy, SweepResult, WriteCounts},
 };
 use naru_tests::ip;
 use nix::sched::{CloneFlags, unshare};
 
-pub(crate) use crate::common::{node::interface, program::Act};
+pub(crate) use crate::common::{node::ifindex_of, program::HookAction};
 use crate::{
-    SEEN,
-    common::{node, program::difference},
-    fixtures::{SIDES, V4, V6},
-    frames::{CLIENT_MAC, Frame, NODE_MAC, Packet, REMOTE_MAC, addr, endpoints},
-    pool::{self, Lease},
+    COVERED_VERDICTS,
+    common::{node, program::describe_frame_difference},
+    fixtures::{FAMILIES, V4, V6},
+    frames::{CLIENT_MAC, NODE_MAC, Packet, REMOTE_MAC, ToFrameBytes, parse_addr, src_and_dst},
+    pool::{self, PooledDatapath},
 };
 
-/// Makes the interfaces that the module's page shows.
+/// Creates the interfaces and routes of the test network shown in the crate documentation.
 pub(crate) fn build_network() {
-    node::build();
+    node::create_interfaces();
     ip("route add 10.244.2.0/24 via 192.168.56.102");
-    // The network of nuc04.
+    // Routes to the network of the off-link node nuc04.
     ip("route add 10.20.0.0/24 via 192.168.56.2");
     ip("route add fd00:20::/64 via fd00::2");
 }
 
-/// Runs a case that changes the network, which all others share, in one that is like it.
-pub(crate) fn in_own_network(case: impl FnOnce() + Send) {
+/// Runs a test that modifies the network in a private copy of the shared network namespace.
+pub(crate) fn run_in_own_netns(test: impl FnOnce() + Send) {
     thread::scope(|scope| {
-        let alone = scope.spawn(|| {
+        let worker = scope.spawn(|| {
             unshare(CloneFlags::CLONE_NEWNET).unwrap();
             build_network();
-            case();
+            test();
         });
-        alone.join().unwrap_or_else(|panic| resume_unwind(panic));
+        worker.join().unwrap_or_else(|panic| resume_unwind(panic));
     });
 }
 
-/// A service whose backends take turns. Those with an exclamation mark only keep what they have,
-/// and those with a question mark do not answer.
-pub(crate) fn service(frontends: &[&str], backends: &[&str]) -> Service {
+/// Returns a round-robin service. A backend address with the suffix `!` is draining, and one with
+/// the suffix `?` is unhealthy.
+pub(crate) fn rr_service(frontends: &[&str], backends: &[&str]) -> Service {
     let endpoint = |text: &&str| {
         let endpoint = Endpoint {
             weight: 1,
             condition: match text.as_bytes().last() {
-                Some(b'!') => Condition::Draining,
-                Some(b'?') => Condition::Unhealthy,
-                _ => Condition::Ready,
+                Some(b'!') => EndpointCondition::Draining,
+                Some(b'?') => EndpointCondition::Unhealthy,
+                _ => EndpointCondition::Ready,
             },
             node: None,
             name: None,
@@ -71,7 +73,7 @@ pub(crate) fn service(frontends: &[&str], backends: &[&str]) -> Service {
         (addr, endpoint)
     };
     Service {
-        frontends: frontends.iter().map(|text| frontend(text)).collect(),
+        frontends: frontends.iter().map(|text| parse_frontend(text)).collect(),
         algorithm: Algorithm::RoundRobin,
         maglev_slots: maglev::DEFAULT_SLOTS,
         endpoints: backends.iter().map(endpoint).collect(),
@@ -79,7 +81,7 @@ pub(crate) fn service(frontends: &[&str], backends: &[&str]) -> Service {
     }
 }
 
-pub(crate) fn frontend(text: &str) -> Frontend {
+pub(crate) fn parse_frontend(text: &str) -> Frontend {
     let (addr, protocol) = match text.split_once('/') {
         Some((addr, "udp")) => (addr, Protocol::Udp),
         Some((addr, "sctp")) => (addr, Protocol::Sctp),
@@ -91,374 +93,465 @@ pub(crate) fn frontend(text: &str) -> Frontend {
     }
 }
 
-/// The action of a hook for a verdict. The program takes it from `Verdict::fate`; this table does
-/// not, so that a wrong entry there fails a case.
-fn action(hook: Hook, verdict: Verdict) -> Act {
+/// Returns the action that `hook` must take for `verdict`. This table duplicates the mapping in
+/// `lb-common` on purpose, so that a mistake there fails a test.
+fn expected_action(hook: Hook, verdict: Verdict) -> HookAction {
     use Verdict::*;
     match verdict {
         NotOurs | NotIp | Unparsed | Truncated | BadHeader | BadLength | OtherHost | HostPort
-        | TtlExpired | LeftToTc | ClaimExpired => Act::Pass,
-        ForwardLocal | ReplyLocal | ErrorLocal => Act::Pass,
-        // It is on its way out already.
-        ErrorReply if hook == Hook::TcEgress => Act::Pass,
+        | TtlExpired | LeftToTc | ClaimExpired => HookAction::Pass,
+        ForwardLocal | ReplyLocal | ErrorLocal => HookAction::Pass,
+        // At TC egress the packet is already leaving the node.
+        ErrorReply if hook == Hook::TcEgress => HookAction::Pass,
         ForwardNat | ForwardDsr | Returned | ReplyNat | ErrorNat | ErrorDsr | ErrorReply
         | RefusedReset | RefusedUnreachable | EchoReply | ArpAnswered | NdpAnswered | TooBig => {
             match hook {
-                Hook::Xdp => Act::SentBack,
-                _ => Act::SentOn,
+                Hook::Xdp => HookAction::Tx,
+                _ => HookAction::Redirect,
             }
         }
-        _ => Act::Drop,
+        _ => HookAction::Drop,
     }
 }
 
-/// A loaded datapath whose maps hold nothing of other cases.
-pub(crate) struct World {
-    pub(crate) datapath: Lease,
-    desired: Desired,
-    surroundings: Surroundings,
-    pub(crate) ingress: u32,
+/// A node under test: a loaded datapath with fresh maps, and the inputs that configure it.
+pub(crate) struct TestNode {
+    pub(crate) datapath: PooledDatapath,
+    desired: DesiredState,
+    node_facts: NodeFacts,
+    pub(crate) ingress_ifindex: u32,
 }
 
-impl World {
+impl TestNode {
     pub(crate) fn new(services: &[Service]) -> Self {
-        Self::small(services, pool::MANY)
+        Self::with_max_flows(services, pool::DEFAULT_MAX_FLOWS)
     }
 
-    /// One in which connections go on with backends that are gone.
-    pub(crate) fn leaving(services: &[Service]) -> Self {
-        Self::over(pool::take(GoneFlows::Leave, pool::MANY), services)
+    /// Creates a node with `--gone-flows leave`: connections keep using removed backends.
+    pub(crate) fn with_gone_flows_leave(services: &[Service]) -> Self {
+        Self::from_datapath(
+            pool::acquire_datapath(RemovedBackendPolicy::Leave, pool::DEFAULT_MAX_FLOWS),
+            services,
+        )
     }
 
-    /// One with room for so many flows.
-    pub(crate) fn small(services: &[Service], max_flows: u32) -> Self {
-        Self::over(pool::take(GoneFlows::Reset, max_flows), services)
+    /// Creates a node whose flow tables are sized for `max_flows` flows.
+    pub(crate) fn with_max_flows(services: &[Service], max_flows: u32) -> Self {
+        Self::from_datapath(
+            pool::acquire_datapath(RemovedBackendPolicy::Reset, max_flows),
+            services,
+        )
     }
 
-    /// On a node where `nat` flows that leave by the uplink come from this IPv4 source.
+    /// Creates a node that uses `source` for IPv4 SNAT on the uplink.
     pub(crate) fn with_snat(services: &[Service], source: Snat) -> Self {
-        let mut world = Self::new(&[]);
-        world.snat_from(source);
-        world.change(services);
-        world
+        let mut node = Self::new(&[]);
+        node.set_snat_source(source);
+        node.set_services(services);
+        node
     }
 
-    /// Has those that begin from the next change on come from this one.
-    pub(crate) fn snat_from(&mut self, source: Snat) {
-        let uplink = self.surroundings.devices.get_mut(&self.ingress).unwrap();
+    /// Sets the uplink's IPv4 SNAT source. It applies to new flows after the next update.
+    pub(crate) fn set_snat_source(&mut self, source: Snat) {
+        let uplink = self
+            .node_facts
+            .devices
+            .get_mut(&self.ingress_ifindex)
+            .unwrap();
         uplink.snat_v4 = Some(source);
     }
 
-    /// On a node that others may take VIPs over from.
-    pub(crate) fn shared(services: &[Service]) -> Self {
-        let mut world = Self::new(&[]);
-        world.surroundings.shared = true;
-        world.change(services);
-        world
+    /// Creates a node whose VIPs other nodes can take over.
+    pub(crate) fn with_shared_vips(services: &[Service]) -> Self {
+        let mut node = Self::new(&[]);
+        node.node_facts.shares_vips = true;
+        node.set_services(services);
+        node
     }
 
-    /// One whose services have been there for longer than the drain window.
+    /// Returns the node after the drain window of its initial services has ended.
     #[must_use]
-    pub(crate) fn settled(mut self) -> Self {
-        self.window_passes();
+    pub(crate) fn after_drain_window(mut self) -> Self {
+        self.end_drain_window();
         self
     }
 
-    /// Lets the drain window of all changes so far pass.
-    pub(crate) fn window_passes(&mut self) {
-        // Changes are noted by tenths of seconds.
+    /// Ends the drain window of all changes made so far.
+    pub(crate) fn end_drain_window(&mut self) {
+        // The datapath timestamps changes with a resolution of 100 ms.
         sleep(Duration::from_millis(200));
-        self.datapath.settle().unwrap();
+        self.datapath.process_timers().unwrap();
     }
 
-    fn over(datapath: Lease, services: &[Service]) -> Self {
-        let mut surroundings = node::surroundings(&DEFAULT_SNAT_PORTS);
-        surroundings.sockets = true;
-        surroundings.node_port_addresses = SIDES.map(|side| addr(side.own).ip()).into();
-        let ways = [("10.20.0.104", V4.own), ("fd00:20::104", V6.own)];
-        let ways = ways.map(|(peer, own)| (addr(peer).ip(), addr(own).ip()));
-        surroundings.tunnels = [("nuc04".to_owned(), ways.into())].into();
-        let mut world = Self {
+    fn from_datapath(datapath: PooledDatapath, services: &[Service]) -> Self {
+        let mut node_facts = node::test_node_facts(&DEFAULT_SNAT_PORTS);
+        node_facts.socket_lb_enabled = true;
+        node_facts.node_port_addresses = FAMILIES
+            .map(|family| parse_addr(family.node_ip).ip())
+            .into();
+        let tunnel_ips = [("10.20.0.104", V4.node_ip), ("fd00:20::104", V6.node_ip)];
+        let tunnel_ips =
+            tunnel_ips.map(|(peer, node_ip)| (parse_addr(peer).ip(), parse_addr(node_ip).ip()));
+        node_facts.tunnel_peers = [("nuc04".to_owned(), tunnel_ips.into())].into();
+        let mut node = Self {
             datapath,
-            desired: Desired::default(),
-            surroundings,
-            ingress: interface("uplink"),
+            desired: DesiredState::default(),
+            node_facts,
+            ingress_ifindex: ifindex_of("uplink"),
         };
-        world.change(services);
-        world
+        node.set_services(services);
+        node
     }
 
-    /// Replaces the services. Returns what was written.
-    pub(crate) fn change(&mut self, services: &[Service]) -> Applied {
-        self.try_change(services).unwrap()
+    /// Replaces all services and updates the maps. Returns the counts of map writes.
+    pub(crate) fn set_services(&mut self, services: &[Service]) -> WriteCounts {
+        self.try_set_services(services).unwrap()
     }
 
-    /// The same, where it may fail.
-    pub(crate) fn try_change(&mut self, services: &[Service]) -> Result<Applied, DatapathError> {
+    /// Replaces all services and updates the maps. Returns an error if a map write fails.
+    pub(crate) fn try_set_services(
+        &mut self,
+        services: &[Service],
+    ) -> Result<WriteCounts, DatapathError> {
         let named = |(n, service): (usize, &Service)| {
             (ServiceName(format!("test/{n}:port")), service.clone())
         };
         self.desired.services = services.iter().enumerate().map(named).collect();
-        let image = compile(&self.desired, &self.surroundings, &self.datapath.in_use()).unwrap();
+        let image = compile(
+            &self.desired,
+            &self.node_facts,
+            &self.datapath.indices_in_use(),
+        )
+        .unwrap();
         self.datapath.apply(&image)
     }
 
-    /// Opens the datapath anew over its pinned maps, as an agent does that restarts.
-    pub(crate) fn reopen(self) -> Self {
-        self.reopen_after(|_, _| {})
+    /// Simulates an agent restart by reopening the datapath from its pinned maps.
+    pub(crate) fn restart_agent(self) -> Self {
+        self.restart_agent_after(|_, _| {})
     }
 
-    /// The same after something has happened to its pinned maps, or to its options.
-    pub(crate) fn reopen_after(self, happens: impl FnOnce(&Path, &mut Options)) -> Self {
+    /// Simulates an agent restart, before which `modify` may change the pinned maps or options.
+    pub(crate) fn restart_agent_after(self, modify: impl FnOnce(&Path, &mut Options)) -> Self {
         Self {
-            datapath: self.datapath.reopen_after(happens),
+            datapath: self.datapath.reopen_after(modify),
             ..self
         }
     }
 
-    /// Sends a packet, and checks verdict, action and the frame that comes out.
+    /// Sends a frame through `hook`, and asserts the verdict, the action and the output frame.
     #[track_caller]
-    pub(crate) fn expect(
+    pub(crate) fn assert_output(
         &mut self,
         hook: Hook,
-        frame: &dyn Frame,
+        frame: &dyn ToFrameBytes,
         verdict: Verdict,
-        out: &dyn Frame,
+        expected: &dyn ToFrameBytes,
     ) {
-        let (out, seen) = (out.bytes(), self.send(hook, frame, verdict));
-        assert!(seen == out, "{}", difference(&out, &seen));
+        let (expected, actual) = (
+            expected.to_bytes(),
+            self.assert_verdict(hook, frame, verdict),
+        );
+        assert!(
+            actual == expected,
+            "{}",
+            describe_frame_difference(&expected, &actual)
+        );
     }
 
-    /// Sends a packet that must come out unchanged.
+    /// Sends a frame through `hook`, and asserts that it gets `verdict` and is not modified.
     #[track_caller]
-    pub(crate) fn untouched(&mut self, hook: Hook, frame: &dyn Frame, verdict: Verdict) {
-        self.expect(hook, frame, verdict, frame);
+    pub(crate) fn assert_unchanged(
+        &mut self,
+        hook: Hook,
+        frame: &dyn ToFrameBytes,
+        verdict: Verdict,
+    ) {
+        self.assert_output(hook, frame, verdict, frame);
     }
 
-    /// The same by XDP. Prints what the packet is, so that a failure says which.
+    /// Asserts that XDP gives a frame `verdict` without modifying it. Prints `label` first.
     #[track_caller]
-    pub(crate) fn leaves(&mut self, what: &str, frame: &dyn Frame, verdict: Verdict) {
-        println!("{what}");
-        self.untouched(Hook::Xdp, frame, verdict);
+    pub(crate) fn assert_xdp_unchanged(
+        &mut self,
+        label: &str,
+        frame: &dyn ToFrameBytes,
+        verdict: Verdict,
+    ) {
+        println!("{label}");
+        self.assert_unchanged(Hook::Xdp, frame, verdict);
     }
 
-    /// Sends a client's packet through XDP, which must only change its destination to this pod.
+    /// Asserts that XDP rewrites only the destination of a client's packet, to the local `pod`.
     #[track_caller]
-    pub(crate) fn delivers(&mut self, packet: &Packet, pod: &str) {
-        self.expect(
+    pub(crate) fn assert_dnat_to_pod(&mut self, packet: &Packet, pod: &str) {
+        self.assert_output(
             Hook::Xdp,
             packet,
             Verdict::ForwardLocal,
-            &packet.clone().to(pod),
+            &packet.clone().with_dst(pod),
         );
     }
 
-    /// Sends a pod's reply through TC, which must only change its source to this frontend.
+    /// Asserts that TC egress rewrites only the source of a local pod's reply, to `vip`.
     #[track_caller]
-    pub(crate) fn restores(&mut self, reply: &Packet, vip: &str) {
-        self.expect(
+    pub(crate) fn assert_reverse_nat(&mut self, reply: &Packet, vip: &str) {
+        self.assert_output(
             Hook::TcEgress,
             reply,
             Verdict::ReplyLocal,
-            &reply.clone().from(vip),
+            &reply.clone().with_src(vip),
         );
     }
 
-    /// Sends a client's packet through XDP, which must change its destination to a pod, and its port
-    /// to one that clients hardly use. Returns the pod, and the source that it sees.
+    /// Asserts that XDP sends a client's packet to a local pod, with a new source port below the
+    /// ephemeral range. Returns the pod and the source address that the pod sees.
     #[track_caller]
-    pub(crate) fn delivers_from_another_port(&mut self, packet: &Packet) -> (String, String) {
-        let seen = self.send(Hook::Xdp, packet, Verdict::ForwardLocal);
-        let (source, pod) = endpoints(&seen);
-        let out = packet.clone().from(&source).to(&pod).bytes();
-        assert!(seen == out, "{}", difference(&out, &seen));
-        let [from, to] = [&endpoints(&packet.bytes()).0, &source].map(|it| {
-            let addr: SocketAddr = it.parse().unwrap();
+    pub(crate) fn assert_dnat_with_new_src_port(&mut self, packet: &Packet) -> (String, String) {
+        let actual = self.assert_verdict(Hook::Xdp, packet, Verdict::ForwardLocal);
+        let (source, pod) = src_and_dst(&actual);
+        let expected = packet.clone().with_src(&source).with_dst(&pod).to_bytes();
+        assert!(
+            actual == expected,
+            "{}",
+            describe_frame_difference(&expected, &actual)
+        );
+        let [old, new] = [&src_and_dst(&packet.to_bytes()).0, &source].map(|text| {
+            let addr: SocketAddr = text.parse().unwrap();
             (addr.ip(), addr.port())
         });
-        assert!(from.0 == to.0 && from.1 != to.1, "{from:?} {to:?}");
-        assert!((1024..32_768).contains(&to.1), "{to:?}");
+        assert!(old.0 == new.0 && old.1 != new.1, "{old:?} {new:?}");
+        assert!((1024..32_768).contains(&new.1), "{new:?}");
         (pod, source)
     }
 
-    /// Sends a pod's reply through TC, which must reach this client from this frontend.
+    /// Asserts that TC egress rewrites a local pod's reply to go from `vip` to `client`.
     #[track_caller]
-    pub(crate) fn restores_to(&mut self, reply: &Packet, vip: &str, client: &str) {
-        let out = reply.clone().from(vip).to(client);
-        self.expect(Hook::TcEgress, reply, Verdict::ReplyLocal, &out);
+    pub(crate) fn assert_reverse_nat_to(&mut self, reply: &Packet, vip: &str, client: &str) {
+        let expected = reply.clone().with_src(vip).with_dst(client);
+        self.assert_output(Hook::TcEgress, reply, Verdict::ReplyLocal, &expected);
     }
 
-    /// Sends a client's packet, which must go to this backend on another node by `nat`. Returns the
-    /// source that the backend sees; its port is the program's choice.
+    /// Asserts that a client's packet is forwarded by NAT to the remote `backend`. Returns the SNAT
+    /// source, whose port the program chooses.
     #[track_caller]
-    pub(crate) fn goes_by_nat(&mut self, hook: Hook, packet: &Packet, backend: &str) -> String {
-        let seen = self.send(hook, packet, Verdict::ForwardNat);
-        let (source, _) = endpoints(&seen);
-        let out = packet.clone().from(&source).to(backend);
-        let out = match hook {
-            Hook::Xdp => out.sent_on(REMOTE_MAC),
-            // The kernel writes link addresses, and tags if it sends by a VLAN.
-            _ => out.tagged(&[]).ttl(63),
+    pub(crate) fn assert_nat_forward(
+        &mut self,
+        hook: Hook,
+        packet: &Packet,
+        backend: &str,
+    ) -> String {
+        let actual = self.assert_verdict(hook, packet, Verdict::ForwardNat);
+        let (source, _) = src_and_dst(&actual);
+        let expected = packet.clone().with_src(&source).with_dst(backend);
+        let expected = match hook {
+            Hook::Xdp => expected.forwarded_to(REMOTE_MAC),
+            // At TC the kernel adds the MAC addresses and any VLAN tag after the redirect.
+            _ => expected.with_vlan_tags(&[]).with_ttl(63),
         };
-        assert!(seen == out.bytes(), "{}", difference(&out.bytes(), &seen));
+        assert!(
+            actual == expected.to_bytes(),
+            "{}",
+            describe_frame_difference(&expected.to_bytes(), &actual)
+        );
         source
     }
 
-    /// Sends the reply of such a backend, which must reach the client from this frontend.
+    /// Asserts that XDP rewrites a remote NAT backend's reply to go from `vip` to `client`.
     #[track_caller]
-    pub(crate) fn answers(&mut self, reply: Packet, vip: &str, client: &str) {
-        let reply = reply.link(REMOTE_MAC, NODE_MAC);
-        let out = reply.clone().from(vip).to(client).sent_on(CLIENT_MAC);
-        self.expect(Hook::Xdp, &reply, Verdict::ReplyNat, &out);
+    pub(crate) fn assert_nat_reply(&mut self, reply: Packet, vip: &str, client: &str) {
+        let reply = reply.with_macs(REMOTE_MAC, NODE_MAC);
+        let expected = reply
+            .clone()
+            .with_src(vip)
+            .with_dst(client)
+            .forwarded_to(CLIENT_MAC);
+        self.assert_output(Hook::Xdp, &reply, Verdict::ReplyNat, &expected);
     }
 
-    /// Sends a packet, checks verdict and action, and returns the frame that comes out.
+    /// Sends a frame through `hook`, asserts the verdict and action, and returns the output.
     #[track_caller]
-    pub(crate) fn send(&mut self, hook: Hook, frame: &dyn Frame, verdict: Verdict) -> Vec<u8> {
-        self.send_as(hook, frame, verdict, action(hook, verdict))
-    }
-
-    /// The same, with an action that [`action`] does not expect: a redirect by XDP.
-    #[track_caller]
-    pub(crate) fn send_as(
+    pub(crate) fn assert_verdict(
         &mut self,
         hook: Hook,
-        frame: &dyn Frame,
+        frame: &dyn ToFrameBytes,
         verdict: Verdict,
-        act: Act,
     ) -> Vec<u8> {
-        let frame = frame.bytes();
-        let before = self.verdicts();
+        self.assert_verdict_and_action(hook, frame, verdict, expected_action(hook, verdict))
+    }
+
+    /// Sends a frame, and asserts the verdict and an explicit action, such as an XDP redirect.
+    #[track_caller]
+    pub(crate) fn assert_verdict_and_action(
+        &mut self,
+        hook: Hook,
+        frame: &dyn ToFrameBytes,
+        verdict: Verdict,
+        action: HookAction,
+    ) -> Vec<u8> {
+        let frame = frame.to_bytes();
+        let before = self.verdict_counts();
         if hook == Hook::Xdp {
-            let flows = self.datapath.flows(usize::MAX).unwrap().0.len();
-            let explained = self.datapath.explain_frame(&frame, self.ingress).unwrap();
-            assert_eq!(explained.verdict, verdict, "the dry run");
-            assert_eq!(self.verdicts(), before, "the dry run counts");
-            let after = self.datapath.flows(usize::MAX).unwrap().0.len();
-            // Some may have run out meanwhile.
-            assert!(after <= flows, "the dry run records");
+            let flows = self.datapath.list_flows(usize::MAX).unwrap().0.len();
+            let explained = self
+                .datapath
+                .explain_frame(&frame, self.ingress_ifindex)
+                .unwrap();
+            assert_eq!(explained.verdict, verdict, "verdict of the dry run");
+            assert_eq!(
+                self.verdict_counts(),
+                before,
+                "the dry run changed counters"
+            );
+            let after = self.datapath.list_flows(usize::MAX).unwrap().0.len();
+            // Flows may expire in the meantime, so the count can decrease.
+            assert!(after <= flows, "the dry run created a flow entry");
         }
-        let out = self.datapath.test_run(hook, &frame, self.ingress).unwrap();
-        let mut counted = self.verdicts();
+        let output = self
+            .datapath
+            .test_run(hook, &frame, self.ingress_ifindex)
+            .unwrap();
+        let mut counted = self.verdict_counts();
         counted.retain(|key, count| before.get(key) != Some(count));
         let counted: Vec<_> = counted.into_keys().collect();
         assert_eq!(counted, [(hook, verdict)], "verdicts counted");
-        assert_eq!(Act::of(hook, out.action), act, "action for {verdict}");
-        let mut seen = SEEN.lock().unwrap_or_else(PoisonError::into_inner);
-        seen.insert(verdict);
-        out.bytes
+        assert_eq!(
+            HookAction::from_return_code(hook, output.action),
+            action,
+            "action for {verdict}"
+        );
+        let mut covered = COVERED_VERDICTS
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        covered.insert(verdict);
+        output.bytes
     }
 
-    /// Sends a packet through XDP and returns what comes out, without any check: this is fast.
-    pub(crate) fn run(&mut self, frame: &dyn Frame) -> Vec<u8> {
-        let out = self
+    /// Runs a frame through XDP and returns the output. Skips all checks, for speed.
+    pub(crate) fn run_xdp_unchecked(&mut self, frame: &dyn ToFrameBytes) -> Vec<u8> {
+        let output = self
             .datapath
-            .test_run(Hook::Xdp, &frame.bytes(), self.ingress);
-        out.unwrap().bytes
+            .test_run(Hook::Xdp, &frame.to_bytes(), self.ingress_ifindex);
+        output.unwrap().bytes
     }
 
-    /// Sends a client's packet through XDP and returns the backend that counts it. A packet for a
-    /// pod of this node must also go there.
+    /// Sends a client's packet through XDP, and returns the backend whose counter increased. Except
+    /// for DSR, asserts that the packet was also rewritten to that backend.
     #[track_caller]
-    pub(crate) fn served(&mut self, packet: &Packet) -> String {
-        let explained = self.datapath.explain_frame(&packet.bytes(), self.ingress);
+    pub(crate) fn send_and_get_backend(&mut self, packet: &Packet) -> String {
+        let explained = self
+            .datapath
+            .explain_frame(&packet.to_bytes(), self.ingress_ifindex);
         let verdict = explained.unwrap().verdict;
         let before = self.packets_by_backend();
-        let (_, to) = self.forwarded(packet, verdict);
+        let (_, dst) = self.send_and_get_addrs(packet, verdict);
         let mut after = self.packets_by_backend();
         after.retain(|id, (_, count)| before[id].1 != *count);
         let counted: Vec<_> = after.into_values().map(|(addr, _)| addr).collect();
-        assert_eq!(counted.len(), 1, "backends that count it: {counted:?}");
+        assert_eq!(
+            counted.len(),
+            1,
+            "backends that counted the packet: {counted:?}"
+        );
         if verdict != Verdict::ForwardDsr {
-            assert_eq!(counted[0], to, "counted for another");
+            assert_eq!(counted[0], dst, "counted for the wrong backend");
         }
         counted[0].clone()
     }
 
-    /// The same, where the backend is known.
+    /// Sends a client's packet through XDP, and asserts that it goes to `backend`.
     #[track_caller]
-    pub(crate) fn serves(&mut self, packet: &Packet, backend: &str) {
-        assert_eq!(self.served(packet), backend);
+    pub(crate) fn assert_backend(&mut self, packet: &Packet, backend: &str) {
+        assert_eq!(self.send_and_get_backend(packet), backend);
     }
 
     fn packets_by_backend(&mut self) -> BTreeMap<u32, (String, u64)> {
-        let backends = self.datapath.in_use().backends;
-        let counts = backends.iter().map(|it| {
-            let addr = SocketAddr::new(it.addr.to_ip(), it.port.get());
-            let stats = self.datapath.backend_stats(it.id.index()).unwrap();
-            (it.id.0, (addr.to_string(), stats.packets_in))
+        let backends = self.datapath.indices_in_use().backends;
+        let counts = backends.iter().map(|backend| {
+            let addr = SocketAddr::new(backend.addr.to_ip(), backend.port.get());
+            let stats = self.datapath.backend_stats(backend.id.index()).unwrap();
+            (backend.id.0, (addr.to_string(), stats.packets_in))
         });
         counts.collect()
     }
 
-    /// The backend that the dry run names for a client's packet.
+    /// Returns the backend that a dry run selects for a client's packet.
     #[track_caller]
-    pub(crate) fn would_serve(&mut self, packet: &Packet) -> String {
-        let explained = self.datapath.explain_frame(&packet.bytes(), self.ingress);
+    pub(crate) fn dry_run_backend(&mut self, packet: &Packet) -> String {
+        let explained = self
+            .datapath
+            .explain_frame(&packet.to_bytes(), self.ingress_ifindex);
         let backend = explained.unwrap().backend.unwrap();
         SocketAddr::new(backend.addr.to_ip(), backend.port.get()).to_string()
     }
 
-    /// The state of a client's flow, as `naru flows` shows it.
+    /// Returns the state of the flow from `client`, as `naru flows` shows it.
     #[track_caller]
-    pub(crate) fn state(&self, client: &str) -> &'static str {
-        let (flows, _) = self.datapath.flows(100).unwrap();
+    pub(crate) fn flow_state(&self, client: &str) -> &'static str {
+        let (flows, _) = self.datapath.list_flows(100).unwrap();
         let mut flows = flows.into_iter();
-        let of = flows.find(|it| client == format!("{}:{}", it.tuple.src, it.tuple.src_port));
-        of.expect("a flow").flow.state.name(true)
+        let found =
+            flows.find(|flow| client == format!("{}:{}", flow.tuple.src, flow.tuple.src_port));
+        found.expect("a flow").flow.state.name(true)
     }
 
-    /// The VIPs were on that node until now. `None`: that node is lost.
+    /// Simulates taking over the VIPs from the node `from`, or from a dead node if it is `None`.
     pub(crate) fn take_over_from(&mut self, from: Option<&str>) {
-        let vips = SIDES.map(|side| addr(side.vip).ip());
-        let former = |node: &str| vips.map(|vip| (vip, node.parse().unwrap()));
-        let formers = from.into_iter().flat_map(former).collect();
-        self.datapath.set_formers(&formers, &vips.into()).unwrap();
+        let vips = FAMILIES.map(|family| parse_addr(family.vip).ip());
+        let owned_by = |node: &str| vips.map(|vip| (vip, node.parse().unwrap()));
+        let previous_owners = from.into_iter().flat_map(owned_by).collect();
+        self.datapath
+            .set_previous_owners(&previous_owners, &vips.into())
+            .unwrap();
     }
 
-    /// Sweeps the records once, as the agent does.
-    pub(crate) fn sweep(&mut self) -> Swept {
-        self.datapath.sweeper().unwrap().sweep().unwrap()
+    /// Runs one garbage collection sweep over the flow tables, as the agent does.
+    pub(crate) fn sweep_flows(&mut self) -> SweepResult {
+        self.datapath.create_sweeper().unwrap().sweep().unwrap()
     }
 
-    /// How many flows have a record, and how many replies.
-    pub(crate) fn recorded(&self) -> (usize, usize) {
-        let records = self.datapath.records();
-        (records.iter().count(), records.replies().count())
+    /// Returns the number of entries in the flow table and in the reply table.
+    pub(crate) fn flow_and_reply_counts(&self) -> (usize, usize) {
+        let records = self.datapath.open_flow_tables();
+        (records.iter().count(), records.reply_tuples().count())
     }
 
-    /// How many connections are known that came by no frontend.
-    pub(crate) fn direct(&self) -> usize {
-        let table: HashMap<_, Tuple, Direct> = self.datapath.map("DIRECT");
+    /// Returns the number of tracked connections that use a pod IP instead of a frontend.
+    pub(crate) fn pod_ip_flow_count(&self) -> usize {
+        let table: HashMap<_, Tuple, PodIpConnection> = self.datapath.open_map("DIRECT");
         table.keys().count()
     }
 
-    /// Has them been silent for so many ticks more.
-    pub(crate) fn direct_were_silent(&self, ticks: u32) {
-        let mut table: HashMap<_, Tuple, Direct> = self.datapath.map("DIRECT");
+    /// Ages all pod IP flows, as if they had been idle for `ticks` more clock ticks.
+    pub(crate) fn age_pod_ip_flows(&self, ticks: u32) {
+        let mut table: HashMap<_, Tuple, PodIpConnection> = self.datapath.open_map("DIRECT");
         let entries: Vec<_> = table.iter().map(Result::unwrap).collect();
-        for (reply, mut direct) in entries {
-            direct.expires = direct.expires.wrapping_sub(ticks);
-            table.insert(reply, direct, 0).unwrap();
+        for (reply, mut flow) in entries {
+            flow.expires = flow.expires.wrapping_sub(ticks);
+            table.insert(reply, flow, 0).unwrap();
         }
     }
 
-    pub(crate) fn verdicts(&self) -> BTreeMap<(Hook, Verdict), u64> {
-        let counts = self.datapath.verdicts().unwrap().into_iter();
+    pub(crate) fn verdict_counts(&self) -> BTreeMap<(Hook, Verdict), u64> {
+        let counts = self.datapath.verdict_counts().unwrap().into_iter();
         counts
             .map(|(hook, verdict, count)| ((hook, verdict), count.packets))
             .collect()
     }
 
-    /// Sends a client's packet through XDP; returns the pod of this node that it goes to.
+    /// Sends a client's packet through XDP, and returns the local pod that it is rewritten to.
     #[track_caller]
-    pub(crate) fn pod(&mut self, packet: &Packet) -> String {
-        self.forwarded(packet, Verdict::ForwardLocal).1
+    pub(crate) fn send_and_get_pod(&mut self, packet: &Packet) -> String {
+        self.send_and_get_addrs(packet, Verdict::ForwardLocal).1
     }
 
-    /// Sends a client's packet through XDP; returns source and destination of what comes out.
+    /// Sends a client's packet through XDP, and returns the output's source and destination.
     #[track_caller]
-    pub(crate) fn forwarded(&mut self, packet: &Packet, verdict: Verdict) -> (String, String) {
-        endpoints(&self.send(Hook::Xdp, packet, verdict))
+    pub(crate) fn send_and_get_addrs(
+        &mut self,
+        packet: &Packet,
+        verdict: Verdict,
+    ) -> (String, String) {
+        src_and_dst(&self.assert_verdict(Hook::Xdp, packet, verdict))
     }
 }

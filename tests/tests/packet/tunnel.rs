@@ -1,121 +1,140 @@
-//! Packets between nodes with routers in between: each inside another one.
+//! Tests GUE encapsulation of packets between nodes that are separated by routers.
 
 use std::net::SocketAddr;
 
 use crate::prelude::*;
 
-/// The first router on the way to nuc04.
+/// MAC address of the next-hop router towards the node nuc04.
 const ROUTER_MAC: [u8; 6] = [0x02, 0, 0, 1, 0, 2];
 
-/// nuc04, behind it, and a pod there.
-const FAR: [(&str, &str); 2] = [
+/// The GUE endpoint of the off-link node nuc04 and a pod on that node, for IPv4 and IPv6.
+const OFF_LINK_PEER: [(&str, &str); 2] = [
     ("10.20.0.104:6080", "10.244.4.2:3000"),
     ("[fd00:20::104]:6080", "[fd00:4::2]:3000"),
 ];
 
-/// This node, as nuc04 knows it.
-fn here(side: &Side) -> String {
-    SocketAddr::new(addr(side.own).ip(), 6080).to_string()
+/// Returns this node's GUE endpoint as `ip:port`.
+fn own_gue_endpoint(family: &FamilyAddrs) -> String {
+    SocketAddr::new(parse_addr(family.node_ip).ip(), 6080).to_string()
 }
 
-/// A packet inside one from there.
-fn inside(packet: &Packet, from: &str, to: &str) -> Packet {
-    let outer = udp(from, to, &packet.quote()).without_checksum();
-    outer.link(ROUTER_MAC, NODE_MAC)
+/// Encapsulates `packet` in a GUE datagram that arrives through the router.
+fn encapsulate(packet: &Packet, outer_src: &str, outer_dst: &str) -> Packet {
+    let outer = udp(outer_src, outer_dst, &packet.ip_bytes()).without_checksum();
+    outer.with_macs(ROUTER_MAC, NODE_MAC)
 }
 
-fn world(side: &Side, backends: &[&str]) -> World {
-    let mut service = dsr(service(&[side.vip], backends));
+fn tunnel_node(family: &FamilyAddrs, backends: &[&str]) -> TestNode {
+    let mut service = with_dsr(rr_service(&[family.vip], backends));
     for (backend, endpoint) in &mut service.endpoints {
-        let there = FAR.iter().any(|(_, pod)| addr(pod) == *backend);
-        endpoint.node = there.then(|| "nuc04".to_owned());
+        let is_off_link = OFF_LINK_PEER
+            .iter()
+            .any(|(_, pod)| parse_addr(pod) == *backend);
+        endpoint.node = is_off_link.then(|| "nuc04".to_owned());
     }
-    World::new(&[service])
+    TestNode::new(&[service])
 }
 
-pub(crate) fn cases() {
-    case("tunnel: a packet to a node behind routers travels inside another one").holds(|| {
-        for (side, (node, pod)) in SIDES.iter().zip(FAR) {
-            let mut world = world(side, &[pod]);
-            for packet in [side.segment(0, SYN), side.segment(0, ACK).payload(b"GET /")] {
+pub(crate) fn register_tests() {
+    case("GUE: a packet for an off-link node is encapsulated by XDP and TC").register(|| {
+        for (family, (peer, pod)) in FAMILIES.iter().zip(OFF_LINK_PEER) {
+            let mut node = tunnel_node(family, &[pod]);
+            for packet in [
+                family.tcp_to_vip(0, SYN),
+                family.tcp_to_vip(0, ACK).with_payload(b"GET /"),
+            ] {
                 for hook in [Xdp, TcIngress] {
-                    let seen = world.send(hook, &packet, ForwardDsr);
-                    let (from, to) = endpoints(&seen);
-                    let (from, port) = (addr(&from).ip(), addr(&from).port());
-                    assert_eq!((from, &*to), (addr(side.own).ip(), node));
+                    let output = node.assert_verdict(hook, &packet, ForwardDsr);
+                    let (from, to) = src_and_dst(&output);
+                    let (from, port) = (parse_addr(&from).ip(), parse_addr(&from).port());
+                    assert_eq!((from, &*to), (parse_addr(family.node_ip).ip(), peer));
                     assert!(port >= 0xc000, "{port}");
                     let from = SocketAddr::new(from, port).to_string();
-                    let out = inside(&packet, &from, node);
+                    let out = encapsulate(&packet, &from, peer);
                     let out = match hook {
-                        Xdp => out.link(NODE_MAC, ROUTER_MAC),
-                        // The kernel writes link addresses.
-                        _ => out.link(CLIENT_MAC, NODE_MAC),
+                        Xdp => out.with_macs(NODE_MAC, ROUTER_MAC),
+                        // At TC the kernel fills in the MAC addresses after the redirect.
+                        _ => out.with_macs(CLIENT_MAC, NODE_MAC),
                     };
-                    assert_eq!(seen, out.bytes());
+                    assert_eq!(output, out.to_bytes());
                 }
             }
         }
     });
-    case("tunnel: connections that began at a node behind routers go back to it").holds(|| {
-        let mut world = V4.world(&[PODS[0]]).settled();
-        world.take_over_from(Some("10.20.0.104"));
-        let packet = V4.segment(0, ACK);
-        let from = |frame: &[u8]| addr(&endpoints(frame).0).port() >> 12;
-        let first = world.send(Xdp, &packet, Returned);
-        assert_eq!(from(&first), 0xd, "once");
-        // From there it may go back once more, to whoever had the address still earlier.
-        let again = inside(&packet, "10.20.0.104:53248", "192.168.56.101:6080");
-        assert_eq!(from(&world.send(Xdp, &again, Returned)), 0xe, "twice");
-        let last = inside(&packet, "10.20.0.104:57344", "192.168.56.101:6080");
-        // Round robin does not tell whose it was.
-        world.send(Xdp, &last, RefusedReset);
+    case("GUE: unknown connections are tunnelled to an off-link previous owner").register(|| {
+        let mut node = V4.round_robin_node(&[PODS[0]]).after_drain_window();
+        node.take_over_from(Some("10.20.0.104"));
+        let packet = V4.tcp_to_vip(0, ACK);
+        let src_port_marker = |frame: &[u8]| parse_addr(&src_and_dst(frame).0).port() >> 12;
+        let first = node.assert_verdict(Xdp, &packet, Returned);
+        assert_eq!(src_port_marker(&first), 0xd, "once");
+        // A packet that was forwarded once may be forwarded again, to the owner before that.
+        let again = encapsulate(&packet, "10.20.0.104:53248", "192.168.56.101:6080");
+        assert_eq!(
+            src_port_marker(&node.assert_verdict(Xdp, &again, Returned)),
+            0xe,
+            "twice"
+        );
+        let last = encapsulate(&packet, "10.20.0.104:57344", "192.168.56.101:6080");
+        // After the last hop, round robin cannot identify the flow's backend, so the connection is
+        // reset.
+        node.assert_verdict(Xdp, &last, RefusedReset);
     });
-    case("tunnel: one that does not fit then is answered with the size that does").holds(|| {
-        for (side, (_, pod), room) in [(V4, FAR[0], 1_472), (V6, FAR[1], 1_452)] {
-            let mut world = world(&side, &[pod]);
-            world.send(Xdp, &side.segment(0, SYN), ForwardDsr);
-            let headers = side.segment(0, ACK).quote().len();
-            let segment = |len: usize| side.segment(0, ACK).payload(&vec![7; len - headers]);
-            world.send(TcIngress, &segment(room as usize), ForwardDsr);
-            world.untouched(Xdp, &segment(room as usize + 1), LeftToTc);
-            let large = segment(room as usize + 1);
-            let answer = large.answered_with(IcmpError::TooBig(room));
-            world.expect(TcIngress, &large, TooBig, &answer);
-        }
-    });
-    case("tunnel: what a known node sends that way goes to a pod here, and nobody else's").holds(
+    case("GUE: a packet too big for the tunnel gets ICMP too big with the inner MTU").register(
         || {
-            for (side, (node, pod)) in SIDES.iter().zip(FAR) {
-                let mut world = world(side, &[side.pods[0]]);
-                let request = side.segment(0, SYN);
-                let here = here(side);
-                let from = SocketAddr::new(addr(node).ip(), 0xc001).to_string();
-                let wrapped = |packet: &Packet| inside(packet, &from, &here);
+            for (family, (_, pod), inner_mtu) in
+                [(V4, OFF_LINK_PEER[0], 1_472), (V6, OFF_LINK_PEER[1], 1_452)]
+            {
+                let mut node = tunnel_node(&family, &[pod]);
+                node.assert_verdict(Xdp, &family.tcp_to_vip(0, SYN), ForwardDsr);
+                let header_len = family.tcp_to_vip(0, ACK).ip_bytes().len();
+                let segment = |len: usize| {
+                    family
+                        .tcp_to_vip(0, ACK)
+                        .with_payload(&vec![7; len - header_len])
+                };
+                node.assert_verdict(TcIngress, &segment(inner_mtu as usize), ForwardDsr);
+                node.assert_unchanged(Xdp, &segment(inner_mtu as usize + 1), LeftToTc);
+                let large = segment(inner_mtu as usize + 1);
+                let response = large.icmp_error_response(IcmpError::TooBig(inner_mtu));
+                node.assert_output(TcIngress, &large, TooBig, &response);
+            }
+        },
+    );
+    case("GUE: only packets from a known peer to a VIP are decapsulated and delivered").register(
+        || {
+            for (family, (peer, pod)) in FAMILIES.iter().zip(OFF_LINK_PEER) {
+                let mut node = tunnel_node(family, &[family.local_pods[0]]);
+                let request = family.tcp_to_vip(0, SYN);
+                let own_endpoint = own_gue_endpoint(family);
+                let from = SocketAddr::new(parse_addr(peer).ip(), 0xc001).to_string();
+                let from_peer = |packet: &Packet| encapsulate(packet, &from, &own_endpoint);
                 for hook in [Xdp, TcIngress] {
-                    let out = request.clone().to(side.pods[0]);
-                    let from = [0x6e, 0x61, 0x72, 1, 0, 2];
-                    world.expect(
+                    let out = request.clone().with_dst(family.local_pods[0]);
+                    let dsr_src_mac = [0x6e, 0x61, 0x72, 1, 0, 2];
+                    node.assert_output(
                         hook,
-                        &wrapped(&request),
+                        &from_peer(&request),
                         ForwardLocal,
-                        &out.link(from, NODE_MAC),
+                        &out.with_macs(dsr_src_mac, NODE_MAC),
                     );
                 }
-                let stranger = inside(&request, &side.client(7), &here);
-                world.untouched(Xdp, &stranger, NotOurs);
-                let other = SocketAddr::new(addr(&here).ip(), 6081).to_string();
-                world.untouched(Xdp, &inside(&request, node, &other), NotOurs);
-                world.untouched(
+                let from_unknown_host =
+                    encapsulate(&request, &family.client_addr(7), &own_endpoint);
+                node.assert_unchanged(Xdp, &from_unknown_host, NotOurs);
+                let wrong_port = SocketAddr::new(parse_addr(&own_endpoint).ip(), 6081).to_string();
+                node.assert_unchanged(Xdp, &encapsulate(&request, peer, &wrong_port), NotOurs);
+                node.assert_unchanged(
                     Xdp,
-                    &udp(node, &here, b"").link(ROUTER_MAC, NODE_MAC),
+                    &udp(peer, &own_endpoint, b"").with_macs(ROUTER_MAC, NODE_MAC),
                     NotOurs,
                 );
-                let hidden = request.clone().to(side.pods[0]);
-                world.untouched(Xdp, &wrapped(&hidden), NotOurs);
-                // Nor does it go any further from here.
-                drop(world);
-                let mut world = self::world(side, &[pod]);
-                world.send(Xdp, &wrapped(&request), NotHere);
+                let to_pod_ip = request.clone().with_dst(family.local_pods[0]);
+                node.assert_unchanged(Xdp, &from_peer(&to_pod_ip), NotOurs);
+                // A decapsulated packet is never forwarded to another node.
+                drop(node);
+                let mut node = tunnel_node(family, &[pod]);
+                node.assert_verdict(Xdp, &from_peer(&request), NotHere);
             }
         },
     );

@@ -1,4 +1,5 @@
-//! The command line without an agent: subcommands, flags, defaults, exit codes and JSON output.
+//! Compares the CLI of a release with the current build, without a running agent: subcommands,
+//! flags, defaults, exit codes and JSON output.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,21 +8,21 @@ use std::{
     process::Output,
 };
 
-use naru_tests::naru;
+use naru_tests::naru_binary;
 
 use crate::{
     Release,
     formats::json_schema,
-    testbed::{Site, service},
+    testbed::{UpgradeTestbed, pool_service},
 };
 
 /// Flags whose default was changed on purpose. The old value must still be accepted.
 const CHANGED_DEFAULTS: [&str; 1] = ["--snat-ports"];
 
-/// The exit code for a wrong command line.
-const USAGE: i32 = 2;
+/// The exit code for a command-line usage error.
+const USAGE_EXIT_CODE: i32 = 2;
 
-/// A configuration file with every field of the first release.
+/// A configuration file that uses every field supported by the first release.
 const CONFIG: &str = r#"
 services:
   - name: api
@@ -40,7 +41,7 @@ services:
 nodes: {nuc02: 192.168.56.102}
 "#;
 
-const CALLS: [&str; 19] = [
+const COMMAND_LINES: [&str; 19] = [
     "check valid.yaml",
     "check invalid.yaml",
     "check missing.yaml",
@@ -62,57 +63,74 @@ const CALLS: [&str; 19] = [
     "completions bash",
 ];
 
-pub fn compare(release: Release) {
-    let site = Site::new(&[service("web")]);
-    let dir = site.lab.dir();
+/// Asserts that the current build keeps every flag, default, exit code and JSON field of `release`.
+pub fn assert_cli_is_compatible(release: Release) {
+    let testbed = UpgradeTestbed::new(&[pool_service("web")]);
+    let dir = testbed.lab.dir();
     fs::write(dir.join("valid.yaml"), CONFIG).unwrap();
     fs::write(dir.join("invalid.yaml"), CONFIG.replace(":443", "")).unwrap();
-    let programs = [release.program(), naru()];
-    let run_both = |line: &str| programs.each_ref().map(|program| run(&site, program, line));
+    let programs = [release.binary_path(), naru_binary()];
+    let run_both = |line: &str| {
+        programs
+            .each_ref()
+            .map(|program| run_cli(&testbed, program, line))
+    };
 
     let mut differences = Vec::new();
     let [help, _] = run_both("--help");
-    let subcommands = subcommands(&stdout(&help));
+    let subcommands = parse_subcommands(&stdout_text(&help));
     assert!(subcommands.contains(&"agent".to_owned()), "{subcommands:?}");
     let mut compared = 0;
     for subcommand in subcommands {
         let [old, new] = run_both(&format!("{subcommand} --help"));
-        let new_help = stdout(&new);
-        let new = flags(&new_help);
-        for (flag, mut facts) in flags(&stdout(&old)) {
+        let new_help = stdout_text(&new);
+        let new = parse_flags(&new_help);
+        for (flag, mut properties) in parse_flags(&stdout_text(&old)) {
             compared += 1;
-            // A flag may describe its values in words instead of listing them.
-            let lists_values =
-                |facts: &BTreeSet<String>| facts.iter().any(|fact| fact.starts_with("value "));
+            // The new help may describe a flag's values in prose instead of listing them.
+            let lists_values = |properties: &BTreeSet<String>| {
+                properties
+                    .iter()
+                    .any(|property| property.starts_with("value "))
+            };
             if !new.get(&flag).is_some_and(lists_values) {
                 let (_, text) = new_help
                     .split_once(&format!("  {flag} "))
                     .unwrap_or_default();
                 let paragraph = text.split("\n\n").next().unwrap_or_default();
                 let is_named = |value: &str| paragraph.contains(value);
-                facts.retain(|fact| !fact.strip_prefix("value ").is_some_and(is_named));
+                properties
+                    .retain(|property| !property.strip_prefix("value ").is_some_and(is_named));
             }
             if CHANGED_DEFAULTS.contains(&flag.as_str()) {
-                facts.retain(|fact| !fact.starts_with("default"));
+                properties.retain(|property| !property.starts_with("default"));
             }
-            if !new.get(&flag).is_some_and(|new| new.is_superset(&facts)) {
+            if !new
+                .get(&flag)
+                .is_some_and(|new| new.is_superset(&properties))
+            {
                 let new = new.get(&flag);
-                differences.push(format!("{subcommand} {flag}: had {facts:?}, has {new:?}"));
+                differences.push(format!(
+                    "{subcommand} {flag}: had {properties:?}, has {new:?}"
+                ));
             }
         }
     }
     assert!(compared > 50, "only {compared} flags were found");
 
-    let [valid, _] = run_both(CALLS[0]);
+    let [valid, _] = run_both(COMMAND_LINES[0]);
     assert!(valid.status.success(), "{valid:?}");
-    for call in CALLS
+    for command_line in COMMAND_LINES
         .iter()
-        .flat_map(|call| [call.to_string(), format!("{call} -o json")])
+        .flat_map(|command_line| [command_line.to_string(), format!("{command_line} -o json")])
     {
-        let [old, new] = run_both(&call);
-        // A command line that was wrong may have got a meaning.
-        if old.status.code() != Some(USAGE) && old.status != new.status {
-            differences.push(format!("{call}: was {}, is {}", old.status, new.status));
+        let [old, new] = run_both(&command_line);
+        // A command line that the release rejected as a usage error may have become valid.
+        if old.status.code() != Some(USAGE_EXIT_CODE) && old.status != new.status {
+            differences.push(format!(
+                "{command_line}: was {}, is {}",
+                old.status, new.status
+            ));
         }
         let [old, new] = [old, new].map(|output| {
             json_schema(
@@ -122,16 +140,17 @@ pub fn compare(release: Release) {
         });
         differences.extend(
             old.difference(&new)
-                .map(|field| format!("{call}: lost {field}")),
+                .map(|field| format!("{command_line}: lost {field}")),
         );
     }
     assert!(differences.is_empty(), "{differences:#?}");
 }
 
-/// Runs a command line on a node of the lab, with directories that the lab removes.
-fn run(site: &Site, program: &Path, line: &str) -> Output {
-    let (lab, dir) = (&site.lab, site.lab.dir());
-    let mut command = lab.node("nuc01").command(program);
+/// Runs `program` with the arguments in `line` on a lab node, using pin, state and run directories
+/// that the lab cleans up.
+fn run_cli(testbed: &UpgradeTestbed, program: &Path, line: &str) -> Output {
+    let (lab, dir) = (&testbed.lab, testbed.lab.dir());
+    let mut command = lab.netns("nuc01").command(program);
     command.current_dir(&dir).args(line.split(' '));
     command.args([
         "--pin-dir",
@@ -141,21 +160,22 @@ fn run(site: &Site, program: &Path, line: &str) -> Output {
     command.output().unwrap()
 }
 
-fn stdout(output: &Output) -> String {
+fn stdout_text(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-fn subcommands(help: &str) -> Vec<String> {
+fn parse_subcommands(help: &str) -> Vec<String> {
     let section = help.lines().skip_while(|line| *line != "Commands:").skip(1);
     let entries = section.take_while(|line| !line.is_empty());
-    // Continuation lines are indented further, and give an empty name.
+    // Continuation lines are indented further, so they yield an empty name.
     let names = entries.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
     let names = names.filter(|name| !["", "help"].contains(name));
     names.map(str::to_owned).collect()
 }
 
-/// Parses clap's help. Returns each long flag with its short form, default, variable and values.
-fn flags(help: &str) -> BTreeMap<String, BTreeSet<String>> {
+/// Parses clap's help text. Returns each long flag with its short form, default, environment
+/// variable and possible values.
+fn parse_flags(help: &str) -> BTreeMap<String, BTreeSet<String>> {
     let mut blocks: Vec<Vec<&str>> = Vec::new();
     for line in help.lines() {
         let text = line.trim_start();
@@ -170,8 +190,8 @@ fn flags(help: &str) -> BTreeMap<String, BTreeSet<String>> {
     let parse = |block: &Vec<&str>| {
         let mut names = block[0].split([' ', ',', '[', '=']);
         let flag = names.clone().find(|name| name.starts_with("--"))?;
-        let mut facts = BTreeSet::new();
-        facts.extend(
+        let mut properties = BTreeSet::new();
+        properties.extend(
             names
                 .next()
                 .filter(|short| *short != flag)
@@ -180,21 +200,21 @@ fn flags(help: &str) -> BTreeMap<String, BTreeSet<String>> {
         let values = block
             .iter()
             .filter_map(|line| line.strip_prefix("- ")?.split(':').next());
-        facts.extend(values.map(|value| format!("value {value}")));
+        properties.extend(values.map(|value| format!("value {value}")));
         let text = block.join(" ");
         for (key, list) in text
             .split('[')
-            .filter_map(|note| note.split_once(']')?.0.split_once(": "))
+            .filter_map(|annotation| annotation.split_once(']')?.0.split_once(": "))
         {
             let key = match key {
                 "possible values" => "value",
-                // A default that is described in words may be reworded.
+                // Skip defaults that are described in prose, because the wording may change.
                 "default" | "env" if !list.contains(' ') => key,
                 _ => continue,
             };
-            facts.extend(list.split(", ").map(|value| format!("{key} {value}")));
+            properties.extend(list.split(", ").map(|value| format!("{key} {value}")));
         }
-        Some((flag.to_owned(), facts))
+        Some((flag.to_owned(), properties))
     };
     blocks.iter().filter_map(parse).collect()
 }

@@ -1,4 +1,5 @@
-//! The formats that other programs and later releases read: JSON, metrics, `state.json`, pinned maps.
+//! Reads the formats that must stay compatible between releases: JSON output, metrics, `state.json`
+//! and pinned maps.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,8 +11,8 @@ use aya::maps::MapInfo;
 use naru_lab::{Agent, NetNs};
 use serde_json::Value;
 
-/// The address at which agents serve metrics, in their node's namespace.
-pub const METRICS: &str = "127.0.0.1:7948";
+/// The address at which each agent serves metrics, inside its node's network namespace.
+pub const METRICS_ADDRESS: &str = "127.0.0.1:7948";
 
 /// Lists every field of a JSON value as `PATH: TYPE`.
 pub fn json_schema(path: &str, value: &Value) -> BTreeSet<String> {
@@ -39,8 +40,8 @@ pub fn json_schema(path: &str, value: &Value) -> BTreeSet<String> {
 
 /// Lists the type of every metric, and the label names of every series.
 pub fn metrics_schema(node: &NetNs) -> BTreeSet<String> {
-    let curl = format!("curl -fsS --noproxy '*' --max-time 10 http://{METRICS}/metrics");
-    let page = node.sh(&curl).unwrap();
+    let curl = format!("curl -fsS --noproxy '*' --max-time 10 http://{METRICS_ADDRESS}/metrics");
+    let page = node.run_shell(&curl).unwrap();
     let describe = |line: &str| {
         if line.starts_with('#') {
             return line.starts_with("# TYPE").then(|| line.to_owned());
@@ -58,11 +59,15 @@ pub fn metrics_schema(node: &NetNs) -> BTreeSet<String> {
 pub fn read_state(agent: &Agent) -> Value {
     let dir = agent.state_dir();
     let damaged = dir.join("state.json.damaged");
-    assert!(!damaged.exists(), "state.json was not read whole");
+    assert!(
+        !damaged.exists(),
+        "state.json could not be parsed completely"
+    );
     serde_json::from_slice(&fs::read(dir.join("state.json")).unwrap()).unwrap()
 }
 
-/// Checks that `new` has every value of `old`. It may have more fields, and other change counters.
+/// Returns whether the state `new` contains every value of the state `old`. Extra fields and
+/// `generation` counters are ignored.
 pub fn contains_state(new: &Value, old: &Value) -> bool {
     match old.as_object() {
         Some(fields) => fields
@@ -72,8 +77,8 @@ pub fn contains_state(new: &Value, old: &Value) -> bool {
     }
 }
 
-/// Returns the kernel's id of each pinned map. A map that is created anew gets another id.
-pub fn pinned_maps(agent: &Agent) -> BTreeMap<PathBuf, u32> {
+/// Returns the kernel's ID of each pinned map, by path. A recreated map has a different ID.
+pub fn pinned_map_ids(agent: &Agent) -> BTreeMap<PathBuf, u32> {
     let mut maps = BTreeMap::new();
     for dir in fs::read_dir(agent.pin_dir()).unwrap() {
         let dir = dir.unwrap().path();

@@ -1,6 +1,7 @@
-//! The tier `upgrade`: today's program against the released ones, on the way up and on the way back.
+//! The `upgrade` test tier: tests upgrades from each released version to the current build, and
+//! downgrades back.
 //!
-//! `NARU_RELEASES` names a directory with `COMMIT/naru` for each release.
+//! `NARU_RELEASES` is a directory with a binary `COMMIT/naru` for each release.
 #![allow(
     clippy::expect_used,
     clippy::panic,
@@ -19,48 +20,48 @@ mod node;
 
 use std::path::PathBuf;
 
-/// A released commit.
+/// A released version of Naru, identified by its commit.
 #[derive(Clone, Copy, Debug)]
 pub struct Release {
     pub commit: &'static str,
-    /// Whether open connections survive going back to it.
-    pub clean_downgrade: bool,
-    /// Whether it accepts DSR frames for Services that BGP advertises.
-    pub bgp_dsr: bool,
+    /// Whether open connections survive a downgrade to this release.
+    pub connections_survive_downgrade: bool,
+    /// Whether this release accepts DSR frames for Services that are advertised by BGP.
+    pub accepts_bgp_dsr: bool,
 }
 
 impl Release {
-    pub fn program(self) -> PathBuf {
+    pub fn binary_path(self) -> PathBuf {
         let releases = std::env::var_os("NARU_RELEASES").map(PathBuf::from);
         let releases = releases.expect("NARU_RELEASES is not set: `cargo xtask test upgrade`");
         releases.join(self.commit).join("naru")
     }
 }
 
-/// Defines a module with every test for one release.
+/// Defines a module that runs every upgrade test against one release.
 macro_rules! test_against {
     ($module:ident, $release:expr) => {
         mod $module {
             use super::*;
 
             #[test]
-            fn flags_exit_codes_and_json_of_commands_are_kept() {
-                commands::compare($release);
+            fn cli_flags_exit_codes_and_json_fields_stay_backward_compatible() {
+                commands::assert_cli_is_compatible($release);
             }
 
             #[test]
-            fn a_node_under_load_is_upgraded_and_downgraded() {
+            fn single_node_keeps_serving_and_keeps_its_state_across_upgrade_and_downgrade() {
                 node::upgrade_and_downgrade($release);
             }
 
             #[test]
-            fn a_group_is_upgraded_and_downgraded_node_by_node() {
+            fn rolling_upgrade_and_downgrade_of_three_nodes_keep_all_vips_served() {
                 group::upgrade_and_downgrade($release);
             }
 
             #[test]
             fn each_version_takes_over_from_a_killed_agent_of_the_other() {
-                group::fail_over($release);
+                group::assert_mixed_version_failover($release);
             }
         }
     };
@@ -70,15 +71,15 @@ test_against!(
     release_4b4955e,
     Release {
         commit: "4b4955e",
-        clean_downgrade: false,
-        bgp_dsr: false,
+        connections_survive_downgrade: false,
+        accepts_bgp_dsr: false,
     }
 );
 test_against!(
     release_dfde454,
     Release {
         commit: "dfde454",
-        clean_downgrade: true,
-        bgp_dsr: true,
+        connections_survive_downgrade: true,
+        accepts_bgp_dsr: true,
     }
 );

@@ -1,14 +1,18 @@
-//! One agent is replaced under load: by today's version, by the release, and by today's again.
+//! Tests replacing a single agent under load, alternating between a release and the current build.
 
 use std::{collections::BTreeSet, path::Path};
 
 use naru_lab::{Agent, Algorithm, Protocol, ServiceSpec};
-use naru_tests::naru;
+use naru_tests::naru_binary;
 
 use crate::{
     Release,
-    formats::{METRICS, contains_state, json_schema, metrics_schema, pinned_maps, read_state},
-    testbed::{Site, addresses, rows, service, wait_for, wait_until_equal},
+    formats::{
+        METRICS_ADDRESS, contains_state, json_schema, metrics_schema, pinned_map_ids, read_state,
+    },
+    testbed::{
+        UpgradeTestbed, assigned_addresses, json_rows, pool_service, wait_for, wait_until_equal,
+    },
     traffic::{Target, Traffic},
 };
 
@@ -16,96 +20,108 @@ const NODE: &str = "nuc01";
 const NODE_PORT: u16 = 30080;
 const CLUSTER_IP: &str = "10.96.0.10";
 
-/// Each Service has pods on the node, in mode `local`, and on other nodes, in mode `nat`.
-fn services() -> Vec<ServiceSpec> {
+/// Returns the test Services. Each has pods on the node under test (`local` mode) and on other
+/// nodes (`nat` mode).
+fn test_services() -> Vec<ServiceSpec> {
     vec![
-        service("round-robin")
-            .on_node(NODE_PORT)
-            .with("clusterIP", CLUSTER_IP),
-        service("maglev").by(Algorithm::Maglev),
-        service("affinity").with("sessionAffinity", "ClientIP"),
-        service("udp").over(Protocol::Udp),
-        service("checked").annotated("naru.dev/health-check", "tcp interval=5s timeout=4s"),
-        service("local")
-            .with("externalTrafficPolicy", "Local")
-            .with("loadBalancerSourceRanges", "[192.168.56.0/24]"),
+        pool_service("round-robin")
+            .with_node_port(NODE_PORT)
+            .with_spec_field("clusterIP", CLUSTER_IP),
+        pool_service("maglev").with_algorithm(Algorithm::Maglev),
+        pool_service("affinity").with_spec_field("sessionAffinity", "ClientIP"),
+        pool_service("udp").with_protocol(Protocol::Udp),
+        pool_service("checked")
+            .with_annotation("naru.dev/health-check", "tcp interval=5s timeout=4s"),
+        pool_service("local")
+            .with_spec_field("externalTrafficPolicy", "Local")
+            .with_spec_field("loadBalancerSourceRanges", "[192.168.56.0/24]"),
     ]
 }
 
 pub fn upgrade_and_downgrade(release: Release) {
-    let mut services = services();
-    let site = Site::new(&services);
-    let (lab, client) = (&site.lab, site.lab.node("client"));
-    let cgroup = lab.cgroup(NODE).unwrap();
+    let mut services = test_services();
+    let testbed = UpgradeTestbed::new(&services);
+    let (lab, client) = (&testbed.lab, testbed.lab.netns("client"));
+    let cgroup = lab.create_cgroup(NODE).unwrap();
     let options = |program: &Path| {
-        let options = site.options(program).args(["--metrics", METRICS]);
+        let options = testbed
+            .agent_options(program)
+            .args(["--metrics", METRICS_ADDRESS]);
         options.arg("--cgroup").arg(cgroup.path())
     };
-    let mut agent = lab.agent(NODE, options(&release.program())).unwrap();
-    site.wait_for_targets(&agent, &services);
-    // This name sorts first and gets the last address, which only state.json can reproduce.
-    let late = service("a-late-one");
-    site.expose(&late);
+    let mut agent = lab
+        .start_agent(NODE, options(&release.binary_path()))
+        .unwrap();
+    testbed.wait_for_targets(&agent, &services);
+    // This Service sorts first but gets the last address, so a restarted agent can reproduce the
+    // allocation only from `state.json`.
+    let late = pool_service("a-late-one");
+    testbed.add_service(&late);
     services.push(late);
-    let mut targets = site.wait_for_targets(&agent, &services);
-    targets.extend(direct_targets(&site));
+    let mut targets = testbed.wait_for_targets(&agent, &services);
+    targets.extend(node_port_and_pod_targets(&testbed));
     let drained = lab.topology().pods.last().unwrap().address.to_string();
-    agent.cli(&["drain", &drained]).unwrap();
+    agent.run_cli(&["drain", &drained]).unwrap();
     wait_for("health checks have run", || {
         let health = read_state(&agent)["health"].clone();
-        (rows(&health).len() == lab.pods().len())
+        (json_rows(&health).len() == lab.pods().len())
             .then_some(())
             .ok_or(health)
     });
 
     let mut traffic = vec![Traffic::start(client, &targets)];
-    let (assigned, backends) = (addresses(&agent), list_backends(&agent));
+    let (assigned, backends) = (assigned_addresses(&agent), list_backends(&agent));
     assert!(backends.iter().any(|backend| backend.contains("\"nat\"")));
-    let old_schema = output_schema(&site, &agent, &targets[1], &drained);
-    let (state, maps) = (read_state(&agent), pinned_maps(&agent));
+    let old_schema = output_schema(&testbed, &agent, &targets[1], &drained);
+    let (state, maps) = (read_state(&agent), pinned_map_ids(&agent));
 
     for (step, program) in [
-        ("upgrade", naru()),
-        ("downgrade", release.program()),
-        ("second upgrade", naru()),
-        ("second downgrade", release.program()),
+        ("upgrade", naru_binary()),
+        ("downgrade", release.binary_path()),
+        ("second upgrade", naru_binary()),
+        ("second downgrade", release.binary_path()),
     ] {
-        let is_upgrade = program == naru();
-        if !is_upgrade && !release.clean_downgrade {
+        let is_upgrade = program == naru_binary();
+        if !is_upgrade && !release.connections_survive_downgrade {
             traffic.clear();
         }
         agent.restart_with(options(&program)).unwrap();
-        assert_eq!(addresses(&agent), assigned, "{step}");
+        assert_eq!(assigned_addresses(&agent), assigned, "{step}");
         wait_until_equal(step, &backends, || list_backends(&agent));
-        // Connections that this version opens have to survive the next step too.
-        site.wait_for_targets(&agent, &services);
+        // Connections opened under this version must also survive the next step.
+        testbed.wait_for_targets(&agent, &services);
         traffic.push(Traffic::start(client, &targets));
-        // A starting release misses packets to its pods' own addresses, see docs/operating.md.
-        let excused: &[&str] = if is_upgrade { &[] } else { &["pod address"] };
+        // While an agent of a released version starts, it misses packets to its pods' own
+        // addresses. See docs/operating.md.
+        let may_reset: &[&str] = if is_upgrade { &[] } else { &["pod address"] };
         for traffic in &mut traffic {
-            traffic.assert_unbroken(step, excused);
+            traffic.assert_no_broken_connections(step, may_reset);
         }
         let curl = format!("curl -fsS --noproxy '*' --max-time 5 http://{CLUSTER_IP}/");
-        cgroup.run(lab.node(NODE).command("sh"), &curl).unwrap();
+        cgroup
+            .run_script(lab.netns(NODE).command("sh"), &curl)
+            .unwrap();
 
-        let now = read_state(&agent);
+        let current_state = read_state(&agent);
         assert!(
-            contains_state(&now, &state),
-            "{step}: {state:#} became {now:#}"
+            contains_state(&current_state, &state),
+            "{step}: {state:#} became {current_state:#}"
         );
-        let now = pinned_maps(&agent);
-        let replaced = maps.iter().filter(|(pin, id)| now.get(*pin) != Some(id));
+        let current_maps = pinned_map_ids(&agent);
+        let replaced = maps
+            .iter()
+            .filter(|(pin, id)| current_maps.get(*pin) != Some(id));
         assert_eq!(
             replaced.collect::<Vec<_>>(),
             [],
             "{step}: maps were replaced"
         );
         if is_upgrade {
-            let new_schema = output_schema(&site, &agent, &targets[1], &drained);
+            let new_schema = output_schema(&testbed, &agent, &targets[1], &drained);
             let lost: Vec<_> = old_schema.difference(&new_schema).collect();
             assert!(lost.is_empty(), "{step}: lost {lost:#?}");
         } else {
-            assert_commands_work(&site, &agent, &naru());
+            assert_commands_work(&testbed, &agent, &naru_binary());
         }
     }
 
@@ -113,17 +129,22 @@ pub fn upgrade_and_downgrade(release: Release) {
     agent.detach().unwrap();
     let pins = agent.pin_dir().display();
     let find = format!("[ ! -e {pins} ] || find {pins} -type f");
-    let left = lab.node(NODE).sh(&find).unwrap();
-    assert_eq!(left.trim(), "", "the release's `naru detach` leaves pins");
+    let leftover_pins = lab.netns(NODE).run_shell(&find).unwrap();
+    assert_eq!(
+        leftover_pins.trim(),
+        "",
+        "the release's `naru detach` leaves pins"
+    );
 }
 
-/// Returns the node port, and the own address of a pod on the node.
-fn direct_targets(site: &Site) -> [Target; 2] {
-    let topology = site.lab.topology();
-    let node = topology.address_of(NODE).unwrap();
+/// Returns two targets that are not VIPs: the node port, and the IP address of a local pod. Adds
+/// the client's route to that pod.
+fn node_port_and_pod_targets(testbed: &UpgradeTestbed) -> [Target; 2] {
+    let topology = testbed.lab.topology();
+    let node = topology.machine_address(NODE).unwrap();
     let pod = topology.pods.iter().find(|pod| pod.node == NODE).unwrap();
     let route = format!("route replace {}/32 via {node}", pod.address);
-    site.lab.node("client").ip(&route).unwrap();
+    testbed.lab.netns("client").run_ip_batch(&route).unwrap();
     [
         ("node port", (node, NODE_PORT)),
         ("pod address", (pod.address, pod.port)),
@@ -136,18 +157,24 @@ fn direct_targets(site: &Site) -> [Target; 2] {
 }
 
 fn list_backends(agent: &Agent) -> BTreeSet<String> {
-    let backends = agent.json(&["backends"]).unwrap();
+    let backends = agent.run_cli_json(&["backends"]).unwrap();
     let fields = ["service", "address", "mode", "condition"];
-    let rows = rows(&backends).iter();
+    let rows = json_rows(&backends).iter();
     rows.map(|row| fields.map(|field| row[field].to_string()).join(" "))
         .collect()
 }
 
-/// Lists the JSON fields of the commands that ask the agent, and its metrics. `target` uses Maglev.
-fn output_schema(site: &Site, agent: &Agent, target: &Target, drained: &str) -> BTreeSet<String> {
+/// Returns the schema of the agent's metrics and of the JSON output of the commands that query the
+/// agent. `target` must be a Maglev Service.
+fn output_schema(
+    testbed: &UpgradeTestbed,
+    agent: &Agent,
+    target: &Target,
+    drained: &str,
+) -> BTreeSet<String> {
     let (vip, frontend) = (target.address.ip().to_string(), target.address.to_string());
-    let mut schema = metrics_schema(site.lab.node(NODE));
-    for call in [
+    let mut schema = metrics_schema(testbed.lab.netns(NODE));
+    for args in [
         &["status"][..],
         &["services"],
         &["backends"],
@@ -156,24 +183,25 @@ fn output_schema(site: &Site, agent: &Agent, target: &Target, drained: &str) -> 
         &["owner", &vip],
         &["drain", drained],
     ] {
-        schema.extend(json_schema(call[0], &agent.json(call).unwrap()));
+        schema.extend(json_schema(args[0], &agent.run_cli_json(args).unwrap()));
     }
     // The fields depend on the backend's mode, and Maglev spreads these clients over all backends.
     for port in 9000..9016 {
-        let explained = agent.json(&["explain", &format!("192.168.56.1:{port}"), &frontend]);
+        let explained =
+            agent.run_cli_json(&["explain", &format!("192.168.56.1:{port}"), &frontend]);
         schema.extend(json_schema("explain", &explained.unwrap()));
     }
     schema
 }
 
-/// Asserts that the command of another version can ask the running agent. A package upgrade replaces
-/// the program before it restarts the agent.
-fn assert_commands_work(site: &Site, agent: &Agent, program: &Path) {
+/// Asserts that the CLI of another version can query the running agent. This happens in a package
+/// upgrade, which replaces the binary before it restarts the agent.
+fn assert_commands_work(testbed: &UpgradeTestbed, agent: &Agent, program: &Path) {
     for subcommand in ["status", "services", "backends", "flows", "pools"] {
-        let mut command = site.lab.node(NODE).command(program);
+        let mut command = testbed.lab.netns(NODE).command(program);
         let output = command
             .arg(subcommand)
-            .envs(agent.environment())
+            .envs(agent.cli_environment())
             .output()
             .unwrap();
         assert!(output.status.success(), "naru {subcommand}: {output:?}");

@@ -1,4 +1,5 @@
-//! A lab with three nodes, a pool, and Services that get their addresses from it.
+//! The testbed of the upgrade tests: a lab with three nodes, an address pool, and Services that get
+//! their addresses from the pool.
 
 use std::{
     collections::BTreeMap,
@@ -8,15 +9,18 @@ use std::{
     time::Duration,
 };
 
-use naru_lab::{Agent, AgentOptions, Lab, Manifests, PodKind, ServiceSpec, Topology, until};
+use naru_lab::{
+    Agent, AgentOptions, Lab, Manifests, PodKind, ServiceSpec, Topology, retry_until_ok,
+};
 use serde_json::Value;
 
 use crate::traffic::Target;
 
-/// The time allowed for anything that a test waits for.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// The timeout of every wait in the upgrade tests.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The election gives each node one of the first three addresses.
+/// The default address pool. Its range is chosen so that each node wins the election for one of the
+/// first three addresses.
 const POOL: &str = "\
 apiVersion: metallb.io/v1beta1
 kind: IPAddressPool
@@ -28,53 +32,59 @@ kind: L2Advertisement
 metadata: {name: lan, namespace: metallb-system}
 ";
 
-pub struct Site {
+pub struct UpgradeTestbed {
     pub manifests: Manifests,
     pub lab: Lab,
 }
 
 /// Returns a Service that takes its address from a pool.
-pub fn service(name: &str) -> ServiceSpec {
-    ServiceSpec::new(name, Ipv4Addr::UNSPECIFIED, 80, 3000).from_pool()
+pub fn pool_service(name: &str) -> ServiceSpec {
+    ServiceSpec::new(name, Ipv4Addr::UNSPECIFIED, 80, 3000).with_pool_address()
 }
 
-impl Site {
+impl UpgradeTestbed {
     /// Builds the lab, with two pods on each node.
     pub fn new(services: &[ServiceSpec]) -> Self {
-        let mut topology = Topology::nuc_without_pods();
+        let mut topology = Topology::three_nodes_no_pods();
         topology.add_pods("web", PodKind::Echo, 3000, 6);
         let lab = Lab::build(topology).unwrap();
         let manifests = Manifests::create(lab.dir().join("manifests")).unwrap();
-        manifests.write("pool.yaml", POOL).unwrap();
-        manifests.nodes(lab.topology()).unwrap();
-        let site = Self { manifests, lab };
-        services.iter().for_each(|service| site.expose(service));
-        site
+        manifests.write_file("pool.yaml", POOL).unwrap();
+        manifests.write_nodes(lab.topology()).unwrap();
+        let testbed = Self { manifests, lab };
+        services
+            .iter()
+            .for_each(|service| testbed.add_service(service));
+        testbed
     }
 
-    /// Writes a Service with all pods as its endpoints.
-    pub fn expose(&self, service: &ServiceSpec) {
+    /// Writes the manifests of a Service that has all pods as its endpoints.
+    pub fn add_service(&self, service: &ServiceSpec) {
         let pods = &self.lab.topology().pods;
-        self.manifests.endpoints(service, pods).unwrap();
-        self.manifests.service(service).unwrap();
+        self.manifests.write_endpoints(service, pods).unwrap();
+        self.manifests.write_service(service).unwrap();
     }
 
-    pub fn options(&self, program: &Path) -> AgentOptions {
-        AgentOptions::new(program).manifests(&self.manifests)
+    pub fn agent_options(&self, program: &Path) -> AgentOptions {
+        AgentOptions::new(program).with_manifests(&self.manifests)
     }
 
-    /// Waits until `agent` has an address for each Service, and a client is served there.
+    /// Waits until `agent` has assigned an address to each Service and the client gets a response
+    /// there. Returns the Services as traffic targets.
     pub fn wait_for_targets(&self, agent: &Agent, services: &[ServiceSpec]) -> Vec<Target> {
         let target = |service: &ServiceSpec| {
             wait_for(&format!("{} is served", service.name), || {
-                let known = addresses(agent);
+                let known = assigned_addresses(agent);
                 let ip = known.get(&service.name).ok_or(format!("only {known:?}"))?;
                 let target = Target {
                     name: service.name.clone(),
                     address: (*ip, service.port).into(),
                     protocol: service.protocol,
                 };
-                let answer = self.lab.node("client").enter(|| target.request());
+                let answer = self
+                    .lab
+                    .netns("client")
+                    .run_inside(|| target.send_request());
                 answer.unwrap().map_err(|error| error.to_string())?;
                 Ok::<_, String>(target)
             })
@@ -84,8 +94,8 @@ impl Site {
 }
 
 /// Returns the pool address of each Service, by its name without the namespace.
-pub fn addresses(agent: &Agent) -> BTreeMap<String, Ipv4Addr> {
-    let services = agent.json(&["services"]).unwrap();
+pub fn assigned_addresses(agent: &Agent) -> BTreeMap<String, Ipv4Addr> {
+    let services = agent.run_cli_json(&["services"]).unwrap();
     let address = |service: &Value| {
         let name = service["name"].as_str()?.strip_prefix("default/")?;
         let frontends = service["frontends"].to_string();
@@ -98,26 +108,30 @@ pub fn addresses(agent: &Agent) -> BTreeMap<String, Ipv4Addr> {
         })?;
         Some((name.split(':').next()?.to_owned(), ip))
     };
-    rows(&services).iter().filter_map(address).collect()
+    json_rows(&services).iter().filter_map(address).collect()
 }
 
-pub fn rows(list: &Value) -> &[Value] {
+pub fn json_rows(list: &Value) -> &[Value] {
     list.as_array().expect("a JSON array")
 }
 
-/// Repeats `attempt` until it succeeds. Panics with its last error if it does not.
+/// Retries `attempt` until it succeeds. Panics with the last error on timeout.
 #[track_caller]
-pub fn wait_for<T, E: Debug>(what: &str, attempt: impl FnMut() -> Result<T, E>) -> T {
-    match until(PATIENCE, attempt) {
+pub fn wait_for<T, E: Debug>(description: &str, attempt: impl FnMut() -> Result<T, E>) -> T {
+    match retry_until_ok(WAIT_TIMEOUT, attempt) {
         Ok(value) => value,
-        Err(error) => panic!("not within {PATIENCE:?}: {what}: {error:?}"),
+        Err(error) => panic!("not within {WAIT_TIMEOUT:?}: {description}: {error:?}"),
     }
 }
 
 /// Waits until `read` returns `expected`.
 #[track_caller]
-pub fn wait_until_equal<T: Debug + PartialEq>(what: &str, expected: &T, read: impl Fn() -> T) {
-    wait_for(&format!("{what}, expected {expected:?}"), || {
+pub fn wait_until_equal<T: Debug + PartialEq>(
+    description: &str,
+    expected: &T,
+    read: impl Fn() -> T,
+) {
+    wait_for(&format!("{description}, expected {expected:?}"), || {
         let actual = read();
         (actual == *expected).then_some(()).ok_or(actual)
     });

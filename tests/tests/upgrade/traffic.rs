@@ -1,4 +1,4 @@
-//! Client traffic that notices every broken connection: busy ones, idle ones, and new ones.
+//! Generates client traffic that detects failures of busy, idle and new connections.
 
 use std::{
     io::{self, Read, Write},
@@ -8,22 +8,23 @@ use std::{
     time::Duration,
 };
 
-use naru_lab::{Background, NetNs, Protocol};
+use naru_lab::{BackgroundTask, NetNs, Protocol};
 use socket2::{Domain, Socket, Type};
 
 use crate::testbed::wait_for;
 
-/// The number of busy connections to each target, and of idle ones. A multiple of the pods, so that
-/// round robin reaches each.
-const CONNECTIONS: usize = 12;
+/// The number of busy connections to each target, and also the number of idle ones. It is a
+/// multiple of the pod count, so that round robin reaches every pod.
+const CONNECTIONS_PER_TARGET: usize = 12;
 const TIMEOUT: Duration = Duration::from_secs(5);
-const PAUSE: Duration = Duration::from_millis(200);
+const ROUND_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Naru always keeps a flow entry for client ports below 32768, so half of the connections use them.
-/// The lab reserves the ports from 20000 on, so that no other connection has one.
+/// The next client port below 32768. Naru always keeps a flow entry for such ports, so half of the
+/// connections use them. The lab reserves the ports from 20000 up, so no other connection uses
+/// them.
 static NEXT_LOW_PORT: AtomicU16 = AtomicU16::new(20_000);
 
-/// An address that clients use.
+/// A named destination of test traffic: a VIP, a node port or a pod address.
 #[derive(Clone, Debug)]
 pub struct Target {
     pub name: String,
@@ -32,8 +33,8 @@ pub struct Target {
 }
 
 impl Target {
-    /// Sends one request on a new connection, from the thread's namespace.
-    pub fn request(&self) -> io::Result<()> {
+    /// Sends one request on a new connection, from the calling thread's network namespace.
+    pub fn send_request(&self) -> io::Result<()> {
         self.connect(0).map(drop)
     }
 
@@ -53,7 +54,7 @@ impl Target {
             socket,
             pod: String::new(),
         };
-        connection.pod = connection.ask_pod_name()?;
+        connection.pod = connection.request_pod_name()?;
         Ok(connection)
     }
 }
@@ -61,12 +62,12 @@ impl Target {
 struct Connection {
     target: Target,
     socket: Socket,
-    /// The pod that answered first.
+    /// The pod that answered the first request. It must answer all later requests too.
     pod: String,
 }
 
 impl Connection {
-    fn ask_pod_name(&mut self) -> io::Result<String> {
+    fn request_pod_name(&mut self) -> io::Result<String> {
         let request = b"GET / HTTP/1.1\r\nHost: lab\r\n\r\n";
         self.socket.write_all(request)?;
         let (mut answer, mut buffer) = (String::new(), [0; 512]);
@@ -87,11 +88,12 @@ impl Connection {
     }
 }
 
-/// Sends a request on each connection. Removes the broken ones, and describes them.
-fn check(connections: &mut Vec<Connection>, kind: &str) -> Vec<String> {
+/// Sends a request on each connection. Removes the broken connections, and returns a description of
+/// each.
+fn check_connections(connections: &mut Vec<Connection>, kind: &str) -> Vec<String> {
     let mut faults = Vec::new();
     connections.retain_mut(|connection| {
-        let fault = match connection.ask_pod_name() {
+        let fault = match connection.request_pod_name() {
             Ok(pod) if pod == connection.pod => return true,
             Ok(pod) => format!("answered by {pod}"),
             Err(error) => error.to_string(),
@@ -108,27 +110,28 @@ fn check(connections: &mut Vec<Connection>, kind: &str) -> Vec<String> {
 }
 
 #[derive(Clone, Default)]
-struct Progress {
+struct TrafficProgress {
     rounds: u64,
     faults: Vec<String>,
 }
 
-/// Runs until it is dropped.
+/// Open client connections and a background thread that sends requests until this value is dropped.
 pub struct Traffic {
     idle: Vec<Connection>,
-    busy: Background<Progress>,
-    /// The number of faults of `busy` that earlier steps have judged.
-    judged: usize,
+    busy: BackgroundTask<TrafficProgress>,
+    /// The number of failures in `busy` that earlier assertions have already checked.
+    checked_faults: usize,
 }
 
 impl Traffic {
-    /// Opens the connections, and starts requests on the busy ones and on new ones.
+    /// Opens busy and idle connections to each target. Starts sending requests on the busy
+    /// connections and on new connections.
     pub fn start(client: &NetNs, targets: &[Target]) -> Self {
         let open = || {
             let mut connections = Vec::new();
             for target in targets {
-                for number in 0..CONNECTIONS {
-                    let port = match number < CONNECTIONS / 2 {
+                for number in 0..CONNECTIONS_PER_TARGET {
+                    let port = match number < CONNECTIONS_PER_TARGET / 2 {
                         true => NEXT_LOW_PORT.fetch_add(1, Ordering::Relaxed),
                         false => 0,
                     };
@@ -139,53 +142,54 @@ impl Traffic {
             }
             connections
         };
-        let (mut busy, mut idle) = client.enter(|| (open(), open())).unwrap();
-        // The entry of an idle UDP flow expires.
+        let (mut busy, mut idle) = client.run_inside(|| (open(), open())).unwrap();
+        // Drop the idle UDP sockets, because their flow entries would expire.
         idle.retain(|connection| connection.target.protocol == Protocol::Tcp);
         let targets = targets.to_vec();
-        let busy = Background::run(client, Progress::default(), move |progress| {
-            while !progress.is_stopped() {
-                let mut faults = check(&mut busy, "busy");
+        let busy = BackgroundTask::spawn(client, TrafficProgress::default(), move |progress| {
+            while !progress.is_stop_requested() {
+                let mut faults = check_connections(&mut busy, "busy");
                 for target in &targets {
-                    let error = target.request().err();
+                    let error = target.send_request().err();
                     faults.extend(
                         error.map(|error| format!("{}: new connection: {error}", target.name)),
                     );
                 }
-                let mut progress = progress.lock();
+                let mut progress = progress.lock_results();
                 progress.faults.extend(faults);
                 progress.rounds += 1;
                 drop(progress);
-                sleep(PAUSE);
+                sleep(ROUND_INTERVAL);
             }
             Ok(())
         });
         Self {
             idle,
             busy,
-            judged: 0,
+            checked_faults: 0,
         }
     }
 
-    /// Asserts that no request has failed since the last call, and that every connection still reaches
-    /// its pod. Busy connections to the `excused` targets may have been reset.
+    /// Asserts that no request has failed since the last call, and that every connection still
+    /// reaches its original pod. Resets of busy connections are tolerated for the targets named in
+    /// `may_reset`.
     #[track_caller]
-    pub fn assert_unbroken(&mut self, step: &str, excused: &[&str]) {
-        let enough = self.busy.so_far().rounds + 5;
+    pub fn assert_no_broken_connections(&mut self, step: &str, may_reset: &[&str]) {
+        let min_rounds = self.busy.snapshot().rounds + 5;
         let mut faults = wait_for("more requests are sent", || {
-            let Progress { rounds, faults } = self.busy.so_far();
-            (rounds >= enough).then_some(faults).ok_or(rounds)
+            let TrafficProgress { rounds, faults } = self.busy.snapshot();
+            (rounds >= min_rounds).then_some(faults).ok_or(rounds)
         });
-        let judged = std::mem::replace(&mut self.judged, faults.len());
-        faults.drain(..judged);
+        let already_checked = std::mem::replace(&mut self.checked_faults, faults.len());
+        faults.drain(..already_checked);
         faults.retain(|fault| {
             let is_busy = |name: &&str| fault.starts_with(&format!("{name}: busy connection"));
-            !(fault.contains("reset by peer") && excused.iter().any(is_busy))
+            !(fault.contains("reset by peer") && may_reset.iter().any(is_busy))
         });
-        faults.extend(check(&mut self.idle, "idle"));
+        faults.extend(check_connections(&mut self.idle, "idle"));
         assert!(
             faults.is_empty(),
-            "{step}, after {enough} rounds: {faults:#?}"
+            "{step}, after {min_rounds} rounds: {faults:#?}"
         );
     }
 }

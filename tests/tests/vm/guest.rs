@@ -1,4 +1,4 @@
-//! One virtual machine: its devices, and commands to it.
+//! Starts a QEMU virtual machine and runs shell commands in it.
 
 use std::{
     env,
@@ -12,13 +12,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use naru_lab::{testbed::Machine, until};
+use naru_lab::{retry_until_ok, testbed::Machine};
 
-use crate::hub::Cable;
+use crate::hub::HubPort;
 
-/// What the machines can do without: each takes a second or more while all boot at once.
-/// Drivers are loaded from the RAM disk.
-const UNITS_LEFT_OUT: [&str; 8] = [
+/// The systemd units that are masked to speed up booting. Each takes a second or more while all VMs
+/// boot at once. udev is not needed, because the initramfs loads the drivers.
+const MASKED_UNITS: [&str; 8] = [
     "systemd-udev-trigger.service",
     "systemd-binfmt.service",
     "getty.target",
@@ -29,35 +29,35 @@ const UNITS_LEFT_OUT: [&str; 8] = [
     "sys-kernel-tracing.mount",
 ];
 
-/// How long a machine may take to boot, beside three others on a busy host.
-const BOOT: Duration = Duration::from_secs(240);
-/// How long a command may take. The longest one, by far, starts an agent: the verifier
-/// walks a million instructions, and the processor is emulated.
-const PATIENCE: Duration = Duration::from_secs(300);
-/// Lines of the console that are shown where a machine does not do as it is told.
-const CONSOLE: usize = 30;
+/// The time allowed for a VM to boot, alongside three other VMs on a busy host.
+const BOOT_TIMEOUT: Duration = Duration::from_secs(240);
+/// The time allowed for a command in a VM. Starting an agent is by far the slowest command: the BPF
+/// verifier processes a million instructions on an emulated CPU.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(300);
+/// The number of console lines that are shown when a VM fails to boot or a command times out.
+const CONSOLE_TAIL_LINES: usize = 30;
 
-/// A machine that runs, until it is killed.
+/// A QEMU virtual machine, which runs until it is killed.
 pub(crate) struct Guest {
     pub(crate) machine: Machine,
-    /// The link address of its card on the LAN.
-    pub(crate) link: String,
+    /// The MAC address of the VM's LAN interface.
+    pub(crate) mac: String,
     process: Mutex<Option<Child>>,
-    channel: Mutex<Channel>,
-    console: PathBuf,
+    channel: Mutex<CommandChannel>,
+    console_log: PathBuf,
 }
 
-/// The way to the program in the machine that carries out commands.
-struct Channel {
+/// The virtio-serial connection to the program in the VM that executes commands.
+struct CommandChannel {
     stream: UnixStream,
-    /// What was read and is no whole line yet.
-    rest: Vec<u8>,
-    /// Commands so far.
-    count: u32,
+    /// Received bytes that have not been returned as a line yet.
+    read_buffer: Vec<u8>,
+    /// The number of commands sent so far, used to make each command's end marker unique.
+    commands_sent: u32,
 }
 
-/// A path out of the environment, as `cargo xtask test vm` sets it.
-fn path(variable: &str) -> PathBuf {
+/// Returns the path in an environment variable that `cargo xtask test vm` sets.
+fn path_from_env(variable: &str) -> PathBuf {
     let path = env::var_os(variable);
     PathBuf::from(path.unwrap_or_else(|| panic!("{variable} is not set: cargo xtask test vm")))
 }
@@ -65,39 +65,39 @@ fn path(variable: &str) -> PathBuf {
 // === impl Guest ===
 
 impl Guest {
-    /// Switches a machine on. Its processor is emulated, so that this is the same
-    /// everywhere. The first card leads nowhere and has the same address in every machine,
-    /// as that for the way out has with Vagrant; the second one is on the LAN.
-    pub(crate) fn start(machine: &Machine, number: usize, cable: &Cable, dir: &Path) -> Self {
-        let console = path("NARU_VM_LOGS").join(format!("{}.log", machine.name));
-        let said = File::create(console.with_extension("qemu.log")).expect("QEMU's log");
-        let link = format!("52:54:00:6e:61:{:02x}", 0x10 + number);
+    /// Starts a VM. The CPU is emulated, so that the test behaves the same on every host. The first
+    /// NIC is isolated and has the same address in every VM, like Vagrant's NAT interface. The
+    /// second NIC is on the LAN.
+    pub(crate) fn start(machine: &Machine, number: usize, hub_port: &HubPort, dir: &Path) -> Self {
+        let console = path_from_env("NARU_VM_LOGS").join(format!("{}.log", machine.name));
+        let qemu_log = File::create(console.with_extension("qemu.log")).expect("QEMU's log");
+        let mac = format!("52:54:00:6e:61:{:02x}", 0x10 + number);
         let control = dir.join(format!("control{number}"));
-        // Whatever becomes of this program, the machine ends with it.
+        // `--pdeathsig` kills QEMU when this process exits, for whatever reason.
         let mut qemu = Command::new("setpriv");
-        let mut add = |words: &str| _ = qemu.args(words.split(' '));
-        add("--pdeathsig KILL qemu-system-x86_64 -nodefaults -no-user-config -display none");
-        add("-machine q35 -cpu max -smp 1 -m 512");
-        // As much translated code as it takes, and not a gigabyte for each machine.
-        add("-accel tcg,tb-size=256");
-        add("-netdev user,id=out,restrict=on -device virtio-net-pci,netdev=out,romfile=");
-        let (own, hub) = (cable.machine.display(), cable.hub.display());
-        add(&format!(
-            "-netdev dgram,id=lan,local.type=unix,local.path={own},remote.type=unix,remote.path={hub}"
+        let mut add_args = |words: &str| _ = qemu.args(words.split(' '));
+        add_args("--pdeathsig KILL qemu-system-x86_64 -nodefaults -no-user-config -display none");
+        add_args("-machine q35 -cpu max -smp 1 -m 512");
+        // Limit the translation cache to 256 MiB, instead of the default 1 GiB for each VM.
+        add_args("-accel tcg,tb-size=256");
+        add_args("-netdev user,id=out,restrict=on -device virtio-net-pci,netdev=out,romfile=");
+        let (vm_socket, hub_socket) = (hub_port.vm_socket.display(), hub_port.hub_socket.display());
+        add_args(&format!(
+            "-netdev dgram,id=lan,local.type=unix,local.path={vm_socket},remote.type=unix,remote.path={hub_socket}"
         ));
-        add(&format!(
-            "-device virtio-net-pci,netdev=lan,mac={link},romfile="
+        add_args(&format!(
+            "-device virtio-net-pci,netdev=lan,mac={mac},romfile="
         ));
-        add("-device virtio-serial-pci -device virtserialport,chardev=control,nr=1");
-        qemu.arg("-append").arg(append());
-        // What a machine writes goes to a file of its own that nobody sees again.
+        add_args("-device virtio-serial-pci -device virtserialport,chardev=control,nr=1");
+        qemu.arg("-append").arg(kernel_command_line());
+        // With `snapshot=on`, the VM's disk writes go to a temporary file that is discarded.
         let disk = "format=raw,if=virtio,snapshot=on,file=";
         let shared = "local,security_model=none,readonly=on";
         for (option, value, path) in [
-            ("-kernel", "", &path("NARU_VM_KERNEL")),
-            ("-initrd", "", &path("NARU_VM_RAMDISK")),
+            ("-kernel", "", &path_from_env("NARU_VM_KERNEL")),
+            ("-initrd", "", &path_from_env("NARU_VM_RAMDISK")),
             ("-serial", "file:", &console),
-            ("-drive", disk, &path("NARU_VM_DISK")),
+            ("-drive", disk, &path_from_env("NARU_VM_DISK")),
             (
                 "-chardev",
                 "socket,id=control,server=on,wait=off,path=",
@@ -106,35 +106,37 @@ impl Guest {
             (
                 "-virtfs",
                 &format!("{shared},mount_tag=modules,path="),
-                &path("NARU_VM_MODULES"),
+                &path_from_env("NARU_VM_MODULES"),
             ),
             (
                 "-virtfs",
                 &format!("{shared},mount_tag=shared,path="),
-                &path("NARU_VM_SHARED"),
+                &path_from_env("NARU_VM_SHARED"),
             ),
         ] {
             let mut value = OsString::from(value);
             value.push(path);
             qemu.arg(option).arg(value);
         }
-        qemu.stdin(Stdio::null()).stdout(Stdio::null()).stderr(said);
+        qemu.stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(qemu_log);
         let child = qemu.spawn();
         let child = child.expect("QEMU; `apt-get install qemu-system-x86`");
         Self {
             machine: machine.clone(),
-            link,
+            mac,
             process: Mutex::new(Some(child)),
-            channel: Mutex::new(Channel::open(&control)),
-            console,
+            channel: Mutex::new(CommandChannel::connect(&control)),
+            console_log: console,
         }
     }
 
-    /// Waits until the machine takes commands.
-    pub(crate) fn wait_up(&self) {
+    /// Waits until the VM has booted and accepts commands.
+    pub(crate) fn wait_for_boot(&self) {
         let mut channel = self.channel.lock().expect("the channel");
-        let deadline = Instant::now() + BOOT;
-        while let Some(line) = channel.line(deadline) {
+        let deadline = Instant::now() + BOOT_TIMEOUT;
+        while let Some(line) = channel.read_line(deadline) {
             if line == "ready" {
                 return;
             }
@@ -143,17 +145,17 @@ impl Guest {
         panic!("{name} does not boot: {}", self.console_tail());
     }
 
-    /// What a command prints, and its exit status.
+    /// Runs a shell command in the VM. Returns its exit status and its output.
     pub(crate) fn run(&self, command: &str) -> (i32, String) {
         assert!(!command.contains('\n'), "a command is one line: {command}");
         let mut channel = self.channel.lock().expect("the channel");
-        channel.count += 1;
-        let mark = format!("done-{}", channel.count);
-        writeln!(channel.stream, "{mark} {command}").expect("a command to the machine");
-        let deadline = Instant::now() + PATIENCE;
+        channel.commands_sent += 1;
+        let end_marker = format!("done-{}", channel.commands_sent);
+        writeln!(channel.stream, "{end_marker} {command}").expect("a command to the machine");
+        let deadline = Instant::now() + COMMAND_TIMEOUT;
         let mut output = String::new();
-        while let Some(line) = channel.line(deadline) {
-            if let Some(status) = line.strip_prefix(&format!("{mark} ")) {
+        while let Some(line) = channel.read_line(deadline) {
+            if let Some(status) = line.strip_prefix(&format!("{end_marker} ")) {
                 let status = status.parse().expect("an exit status");
                 return (status, output.trim_end().to_owned());
             }
@@ -167,37 +169,39 @@ impl Guest {
         );
     }
 
-    /// What a command prints that has to succeed.
+    /// Runs a shell command in the VM and returns its output. Panics if the command fails.
     pub(crate) fn sh(&self, command: &str) -> String {
         let (status, output) = self.run(command);
         assert_eq!(status, 0, "{}: `{command}`:\n{output}", self.machine.name);
         output
     }
 
-    /// Waits until a command succeeds, and gives what it then prints.
-    pub(crate) fn wait_for(&self, what: &str, bound: Duration, command: &str) -> String {
-        let waited = until(bound, || match self.run(command) {
+    /// Repeats a shell command until it succeeds, and returns its output. Panics after `timeout`.
+    pub(crate) fn wait_for(&self, description: &str, timeout: Duration, command: &str) -> String {
+        let waited = retry_until_ok(timeout, || match self.run(command) {
             (0, output) => Ok(output),
             (_, output) => Err(output),
         });
         let name = &self.machine.name;
         waited.unwrap_or_else(|output| {
-            panic!("{name}: {what}: not so after {bound:?}; `{command}` printed:\n{output}")
+            panic!(
+                "{name}: {description}: timed out after {timeout:?}; `{command}` printed:\n{output}"
+            )
         })
     }
 
-    /// What `naru … -o json` says.
-    pub(crate) fn naru(&self, command: &str) -> serde_json::Value {
+    /// Runs `naru COMMAND -o json` in the VM and returns the parsed output.
+    pub(crate) fn naru_json(&self, command: &str) -> serde_json::Value {
         let text = self.sh(&format!("naru {command} -o json"));
         serde_json::from_str(&text).unwrap_or_else(|error| panic!("{error}: {text}"))
     }
 
-    /// Whether it is switched on.
-    pub(crate) fn is_on(&self) -> bool {
+    /// Returns whether the VM is running, that is, has not been killed.
+    pub(crate) fn is_running(&self) -> bool {
         self.process.lock().expect("the process").is_some()
     }
 
-    /// Switches the machine off as if its plug were pulled.
+    /// Kills QEMU, which simulates a power failure of the VM.
     pub(crate) fn kill(&self) {
         if let Some(mut child) = self.process.lock().expect("the process").take() {
             child.kill().expect("QEMU to be killed");
@@ -208,55 +212,55 @@ impl Guest {
     fn console_tail(&self) -> String {
         let mut text = String::new();
         for path in [
-            self.console.with_extension("qemu.log"),
-            self.console.clone(),
+            self.console_log.with_extension("qemu.log"),
+            self.console_log.clone(),
         ] {
             let bytes = fs::read(&path).unwrap_or_default();
             let log = String::from_utf8_lossy(&bytes);
             let lines: Vec<_> = log.lines().collect();
             text += &format!("---- {}\n", path.display());
-            text += &lines[lines.len().saturating_sub(CONSOLE)..].join("\n");
+            text += &lines[lines.len().saturating_sub(CONSOLE_TAIL_LINES)..].join("\n");
             text.push('\n');
         }
         text
     }
 }
 
-/// The kernel's command line.
-fn append() -> String {
-    let masks = UNITS_LEFT_OUT.map(|unit| format!(" systemd.mask={unit}"));
-    let own = "console=ttyS0 quiet panic=5 net.ifnames=0 mitigations=off";
-    format!("{own}{}", masks.concat())
+/// Returns the kernel command line of the VMs.
+fn kernel_command_line() -> String {
+    let masks = MASKED_UNITS.map(|unit| format!(" systemd.mask={unit}"));
+    let base = "console=ttyS0 quiet panic=5 net.ifnames=0 mitigations=off";
+    format!("{base}{}", masks.concat())
 }
 
-// === impl Channel ===
+// === impl CommandChannel ===
 
-impl Channel {
-    /// Connects to QEMU, which makes the socket before anything else.
-    fn open(path: &Path) -> Self {
-        let stream = until(Duration::from_secs(30), || UnixStream::connect(path));
+impl CommandChannel {
+    /// Connects to QEMU's control socket, which QEMU creates early in its startup.
+    fn connect(path: &Path) -> Self {
+        let stream = retry_until_ok(Duration::from_secs(30), || UnixStream::connect(path));
         Self {
-            stream: stream.expect("QEMU's end; see its log"),
-            rest: Vec::new(),
-            count: 0,
+            stream: stream.expect("QEMU's control socket; see its log"),
+            read_buffer: Vec::new(),
+            commands_sent: 0,
         }
     }
 
-    /// The next line; none where the time is over or the machine is gone.
-    fn line(&mut self, deadline: Instant) -> Option<String> {
+    /// Reads the next line. Returns `None` if the deadline passes or the VM has exited.
+    fn read_line(&mut self, deadline: Instant) -> Option<String> {
         loop {
-            if let Some(end) = self.rest.iter().position(|byte| *byte == b'\n') {
-                let line: Vec<u8> = self.rest.drain(..=end).collect();
+            if let Some(end) = self.read_buffer.iter().position(|byte| *byte == b'\n') {
+                let line: Vec<u8> = self.read_buffer.drain(..=end).collect();
                 return Some(String::from_utf8_lossy(&line[..end]).into_owned());
             }
-            let left = deadline.checked_duration_since(Instant::now())?;
-            // A bound of nothing would be none.
-            let left = left.max(Duration::from_millis(1));
-            self.stream.set_read_timeout(Some(left)).ok()?;
+            let remaining = deadline.checked_duration_since(Instant::now())?;
+            // `set_read_timeout` rejects a zero duration.
+            let remaining = remaining.max(Duration::from_millis(1));
+            self.stream.set_read_timeout(Some(remaining)).ok()?;
             let mut bytes = [0; 4096];
             match self.stream.read(&mut bytes) {
                 Ok(0) => return None,
-                Ok(count) => self.rest.extend(&bytes[..count]),
+                Ok(count) => self.read_buffer.extend(&bytes[..count]),
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(_) => return None,
             }

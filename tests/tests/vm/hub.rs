@@ -1,5 +1,5 @@
-//! The LAN: a hub that hands every frame to everybody else, as Unix datagrams, so that it
-//! is no part of the host's network.
+//! The LAN of the VMs: an Ethernet hub that floods every frame to all other VMs. It uses Unix
+//! datagram sockets, so it is isolated from the host's network.
 
 use std::{
     io::ErrorKind,
@@ -9,54 +9,55 @@ use std::{
     time::Duration,
 };
 
-/// The longest frame that QEMU hands over.
-const LONGEST: usize = 1 << 16;
-/// How long a frame waits for a machine that does not take it; after that it is lost, as
-/// on a real cable.
-const PATIENCE: Duration = Duration::from_millis(50);
+/// The size of the largest frame that QEMU sends, in bytes.
+const MAX_FRAME_LEN: usize = 1 << 16;
+/// The time that the hub waits for a VM to accept a frame. After that the frame is dropped, as on a
+/// real network.
+const SEND_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// The ends of a cable: the machine's, and the hub's.
-pub(crate) struct Cable {
-    pub(crate) machine: PathBuf,
-    pub(crate) hub: PathBuf,
+/// The pair of Unix socket paths that connects one VM to the hub.
+pub(crate) struct HubPort {
+    pub(crate) vm_socket: PathBuf,
+    pub(crate) hub_socket: PathBuf,
 }
 
-/// Starts a hub with so many cables. It runs until the process ends.
-pub(crate) fn start(dir: &Path, count: usize) -> Vec<Cable> {
-    let cables: Vec<Cable> = (0..count)
-        .map(|number| Cable {
-            machine: dir.join(format!("machine{number}")),
-            hub: dir.join(format!("hub{number}")),
+/// Starts a hub with `count` ports. The hub runs until the process exits.
+pub(crate) fn start_hub(dir: &Path, count: usize) -> Vec<HubPort> {
+    let ports: Vec<HubPort> = (0..count)
+        .map(|number| HubPort {
+            vm_socket: dir.join(format!("machine{number}")),
+            hub_socket: dir.join(format!("hub{number}")),
         })
         .collect();
-    let sockets: Vec<UnixDatagram> = cables
+    let sockets: Vec<UnixDatagram> = ports
         .iter()
-        .map(|cable| UnixDatagram::bind(&cable.hub).expect("a socket of the hub"))
+        .map(|port| UnixDatagram::bind(&port.hub_socket).expect("a socket of the hub"))
         .collect();
     for (number, socket) in sockets.into_iter().enumerate() {
-        let others: Vec<PathBuf> = (0..count)
-            .filter(|other| *other != number)
-            .map(|other| dir.join(format!("machine{other}")))
+        let peer_sockets: Vec<PathBuf> = (0..count)
+            .filter(|peer| *peer != number)
+            .map(|peer| dir.join(format!("machine{peer}")))
             .collect();
-        thread::spawn(move || carry(&socket, &others));
+        thread::spawn(move || flood_frames(&socket, &peer_sockets));
     }
-    cables
+    ports
 }
 
-/// Hands on what comes in by one cable.
-fn carry(from: &UnixDatagram, to: &[PathBuf]) {
-    from.set_write_timeout(Some(PATIENCE))
-        .expect("a bound for writing");
-    let mut frame = vec![0; LONGEST];
+/// Forwards every frame received on one hub port to the VMs on all other ports.
+fn flood_frames(socket: &UnixDatagram, destinations: &[PathBuf]) {
+    socket
+        .set_write_timeout(Some(SEND_TIMEOUT))
+        .expect("a write timeout");
+    let mut frame = vec![0; MAX_FRAME_LEN];
     loop {
-        let length = match from.recv(&mut frame) {
+        let length = match socket.recv(&mut frame) {
             Ok(length) => length,
             Err(error) if error.kind() == ErrorKind::Interrupted => continue,
             Err(error) => panic!("the hub: {error}"),
         };
-        for machine in to {
-            // Who is not there, or not any more, or too slow, gets nothing.
-            let _ = from.send_to(&frame[..length], machine);
+        for machine in destinations {
+            // Drop the frame for a VM that is not started yet, has exited, or is too slow.
+            let _ = socket.send_to(&frame[..length], machine);
         }
     }
 }

@@ -1,14 +1,14 @@
-//! The testbed of vagrant/ as virtual machines, by `cargo xtask test vm`: the package, its
-//! service, and what a client on the LAN notices of them.
+//! The `vm` test tier, run by `cargo xtask test vm`. Boots the testbed of `vagrant/` in QEMU, and
+//! tests the Debian package, its systemd service, and the behaviour that a LAN client sees.
 //!
 //! ```text
-//!            hub: 192.168.56.0/24, eth1 of each        eth0 of each: 10.0.2.15, to nowhere
+//!            hub: 192.168.56.0/24, eth1 of each VM     eth0 of each VM: 10.0.2.15, isolated
 //!   nuc01 .101 ─┐
-//!   nuc02 .102 ─┼─ client .254      the virtual IP 192.168.56.11:80 leads to port 3000
-//!   nuc03 .103 ─┘                   of the three nodes, where each tells its name
+//!   nuc02 .102 ─┼─ client .254      the VIP 192.168.56.11:80 is balanced to port 3000 of
+//!   nuc03 .103 ─┘                   the three nodes, where each answers with its name
 //! ```
 //!
-//! The cases build on each other, in this order; the last one kills a machine.
+//! The cases depend on each other and run in order. The last case kills a VM.
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)]
 
 mod guest;
@@ -20,63 +20,63 @@ mod vm_testbed;
 use std::{env, process::ExitCode, thread::sleep, time::Duration};
 
 use libtest_mimic::{Arguments, Failed};
-use naru_lab::until;
+use naru_lab::retry_until_ok;
 use naru_tests::trials;
 
 use crate::{
     guest::Guest,
-    vm_testbed::{Request, site, tally},
+    vm_testbed::{RequestRecord, count_responses_by_node, shared_testbed},
 };
 
-/// A case by its name.
+/// A test case: its name and its function.
 type Case = (&'static str, fn() -> Result<(), Failed>);
 
 const CASES: [Case; 10] = [
     (
-        "1 Vagrant's scripts make three nodes and a client",
-        provisioned,
+        "1 the Vagrant scripts provision three nodes and a client",
+        scripts_provision_all_machines,
     ),
     (
-        "2 requests by the virtual IP come to all nodes in turn, by native XDP",
-        balanced,
+        "2 requests to the VIP reach all nodes round robin, through native XDP",
+        requests_are_balanced_by_native_xdp,
     ),
     (
-        "3 the service has the rights that it needs and no others",
-        service::rights,
+        "3 the systemd service has only the privileges that it needs",
+        service::agent_has_minimal_privileges,
     ),
     (
-        "4 systemd reloads the agent, and tells of a start that cannot succeed",
-        service::managed,
+        "4 systemd reloads the agent in place, and reports an invalid command line as a failed start",
+        service::systemd_reloads_agent_and_reports_failed_start,
     ),
     (
-        "5 a killed agent is started anew, and no request fails but what a move interrupts",
-        service::killed,
+        "5 a killed agent is restarted, and only requests in flight during a VIP move fail",
+        service::killed_agent_is_restarted,
     ),
     (
-        "6 an upgrade of the package forgets nobody who is drained",
-        service::upgraded,
+        "6 a drained backend stays drained after a package upgrade",
+        service::drain_survives_package_upgrade,
     ),
     (
-        "7 a node that is rebooted serves again, and has forgotten nobody who is drained",
-        service::rebooted,
+        "7 a rebooted node serves again, and its drained backend stays drained",
+        service::drain_survives_reboot,
     ),
     (
-        "8 beside Calico's IPIP tunnel, the agent finds tunl0 and reaches the pods behind it",
-        neighbours::pods_behind_ipip,
+        "8 with Calico's IPIP tunnel, the agent discovers tunl0 and reaches the pods behind it",
+        neighbours::pods_behind_an_ipip_tunnel_are_reachable,
     ),
     (
-        "9 beside IPVS, one node announces an address that all have on kube-ipvs0",
-        neighbours::address_on_kube_ipvs0,
+        "9 with IPVS, only one node announces a VIP that all nodes have on kube-ipvs0",
+        neighbours::vip_on_kube_ipvs0_is_announced_by_one_node,
     ),
     (
-        "10 the node that announces dies, and another one takes over",
-        taken_over,
+        "10 another node takes over the VIP when the announcing node dies",
+        vip_fails_over_when_its_owner_dies,
     ),
 ];
 
-/// How long clients may wait for another node. The machines are emulated, and share two
-/// processors with all that goes on on the host.
-const TAKEOVER: Duration = Duration::from_secs(30);
+/// The time allowed for a VIP failover. It is generous because the VMs are emulated and share two
+/// CPUs with everything else on the host.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn main() -> ExitCode {
     let mut arguments = Arguments::from_args();
@@ -84,89 +84,105 @@ fn main() -> ExitCode {
         eprintln!("this needs a disk and a kernel: cargo xtask test vm");
         return ExitCode::FAILURE;
     }
-    // They share the machines.
+    // All cases share the same VMs, so run them one at a time.
     arguments.test_threads = Some(1);
-    let trials = CASES.map(|(name, case)| trials::trial(name, case)).into();
-    let code = trials::run(&arguments, trials);
-    vm_testbed::end();
+    let trials = CASES
+        .map(|(name, case)| trials::timed_trial(name, case))
+        .into();
+    let code = trials::run_trials(&arguments, trials);
+    vm_testbed::shut_down_testbed();
     code
 }
 
-fn provisioned() -> Result<(), Failed> {
-    let site = site();
-    let first = |guest: &Guest| guest.sh("ip -o -4 address show dev eth0");
-    for node in &site.nodes {
+fn scripts_provision_all_machines() -> Result<(), Failed> {
+    let testbed = shared_testbed();
+    let eth0_address = |guest: &Guest| guest.sh("ip -o -4 address show dev eth0");
+    for node in &testbed.nodes {
         assert_eq!(
             node.sh("systemctl is-active naru nest-server"),
             "active\nactive"
         );
         assert_eq!(node.sh("hostname"), node.machine.name);
-        // As with Vagrant: whoever took the first interface for the LAN would be wrong.
-        assert_eq!(first(node), first(&site.client));
+        // As under Vagrant, eth0 has the same address on all VMs, so software that assumed the
+        // first interface to be the LAN would fail.
+        assert_eq!(eth0_address(node), eth0_address(&testbed.client));
     }
     Ok(())
 }
 
-fn balanced() -> Result<(), Failed> {
-    let site = site();
-    let nodes = site.nodes.iter();
-    let even = nodes.map(|node| (node.machine.name.as_str(), 4)).collect();
-    // Nodes that have just started meet first, and then agree on who announces the VIP.
-    let agreed = until(TAKEOVER, || {
-        let requests = site.ask(12);
-        let agreed = tally(&requests) == even;
+fn requests_are_balanced_by_native_xdp() -> Result<(), Failed> {
+    let testbed = shared_testbed();
+    let nodes = testbed.nodes.iter();
+    let even_shares = nodes.map(|node| (node.machine.name.as_str(), 4)).collect();
+    // Newly started nodes first have to discover each other and elect the node that announces the
+    // VIP.
+    let agreed = retry_until_ok(FAILOVER_TIMEOUT, || {
+        let requests = testbed.send_requests(12);
+        let agreed = count_responses_by_node(&requests) == even_shares;
         if agreed { Ok(()) } else { Err(requests) }
     });
-    agreed.expect("all in turn");
+    agreed.expect("requests are spread evenly over all nodes");
 
-    let owner = site.owner();
-    let status = owner.naru("status");
+    let owner = testbed.vip_owner();
+    let status = owner.naru_json("status");
     let attachment = &status["attachments"][0];
     assert_eq!(attachment["interface"], "eth1", "{status:#}");
     assert_eq!(attachment["native"], true, "{status:#}");
     assert_eq!(status["warnings"], serde_json::json!([]), "{status:#}");
     let verdicts = status["verdicts"].as_array().expect("verdicts");
     let mut verdicts = verdicts.iter();
-    let sent = verdicts.find(|it| it["hook"] == "xdp" && it["verdict"] == "forward_nat");
-    // Eight connections to other nodes, of more than one packet each.
+    let sent =
+        verdicts.find(|counter| counter["hook"] == "xdp" && counter["verdict"] == "forward_nat");
+    // Eight connections were forwarded to other nodes, each with at least two packets.
     let sent = sent.and_then(|count| count["packets"].as_u64());
     assert!(sent.is_some_and(|sent| sent >= 16), "{status:#}");
     Ok(())
 }
 
-fn taken_over() -> Result<(), Failed> {
-    let site = site();
-    let owner = site.owner();
-    site.begin_asking();
+fn vip_fails_over_when_its_owner_dies() -> Result<(), Failed> {
+    let testbed = shared_testbed();
+    let owner = testbed.vip_owner();
+    testbed.start_background_requests();
     owner.kill();
-    // A round of answers by those that are left, and none of the dead one's turns.
-    let calm = |requests: &[Request]| {
-        requests.len() >= 20 && requests.iter().rev().take(20).all(|it| it.who.is_ok())
+    // The failover is complete once 20 consecutive requests succeed, so none is sent to the dead
+    // node any more.
+    let has_recovered = |requests: &[RequestRecord]| {
+        requests.len() >= 20
+            && requests
+                .iter()
+                .rev()
+                .take(20)
+                .all(|request| request.responder.is_ok())
     };
     sleep(Duration::from_secs(2));
-    let calmed = until(TAKEOVER, || {
-        let requests = site.asked();
-        if calm(&requests) {
+    let recovery = retry_until_ok(FAILOVER_TIMEOUT, || {
+        let requests = testbed.background_results();
+        if has_recovered(&requests) {
             Ok(())
         } else {
             Err(requests)
         }
     });
-    calmed.expect("another one takes over");
-    let requests = site.end_asking();
-    println!("{}", account(&requests));
-    let after = site.ask(12);
-    let left = site.nodes.iter().filter(|node| node.is_on());
-    let even = left.map(|node| (node.machine.name.as_str(), 6));
-    assert_eq!(tally(&after), even.collect(), "{after:?}");
-    assert_ne!(site.owner().link, owner.link);
+    recovery.expect("another node takes over");
+    let requests = testbed.stop_background_requests();
+    println!("{}", summarize_requests(&requests));
+    let after = testbed.send_requests(12);
+    let survivors = testbed.nodes.iter().filter(|node| node.is_running());
+    let even_shares = survivors.map(|node| (node.machine.name.as_str(), 6));
+    assert_eq!(
+        count_responses_by_node(&after),
+        even_shares.collect(),
+        "{after:?}"
+    );
+    assert_ne!(testbed.vip_owner().mac, owner.mac);
     Ok(())
 }
 
-/// How many requests failed, and the longest time without an answer.
-fn account(requests: &[Request]) -> String {
-    let answered = requests.iter().filter(|it| it.who.is_ok());
-    let answered: Vec<f64> = answered.map(|it| it.ended).collect();
+/// Formats the number of requests, the number of failures, and the longest gap between two
+/// responses.
+fn summarize_requests(requests: &[RequestRecord]) -> String {
+    let answered = requests.iter().filter(|request| request.responder.is_ok());
+    let answered: Vec<f64> = answered.map(|request| request.ended_at).collect();
     let gaps = answered.windows(2).map(|pair| pair[1] - pair[0]);
     format!(
         "{} requests, {} failed, the longest time without an answer {:.1} s",

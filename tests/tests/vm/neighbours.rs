@@ -1,18 +1,19 @@
-//! Naru beside kernel features of other networking software that need loadable modules: Calico's IPIP
-//! tunnel and kube-proxy's IPVS mode. The cases configure the kernel as those programs do; neither runs.
+//! Tests Naru together with Calico's IPIP tunnel and kube-proxy's IPVS mode, which need loadable
+//! kernel modules. The cases configure the kernel as Calico and kube-proxy do, without running
+//! either program.
 
 use std::{collections::BTreeMap, thread, time::Duration};
 
 use libtest_mimic::Failed;
-use naru_lab::until;
+use naru_lab::retry_until_ok;
 
 use crate::{
     guest::Guest,
-    vm_testbed::{Site, site},
+    vm_testbed::{VmTestbed, shared_testbed},
 };
 
-/// The time that agents on emulated machines get to notice a change.
-const SETTLE: Duration = Duration::from_secs(90);
+/// The time allowed for agents in emulated VMs to converge after a change.
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(90);
 /// The address of the Service whose pods are behind the tunnel.
 const POD_VIP: &str = "192.168.56.12";
 /// A cluster IP that only IPVS serves.
@@ -20,78 +21,82 @@ const CLUSTER_IP: &str = "10.96.0.11";
 /// The size of a download that needs full-sized segments in the tunnel.
 const DOWNLOAD_BYTES: usize = 200_000;
 
-/// Pods are behind `tunl0`, which has no Ethernet header, and the agents get no `--interface`.
-pub(crate) fn pods_behind_ipip() -> Result<(), Failed> {
-    let site = site();
-    on_each_node(site, |number, node| {
-        create_ipip_tunnel(site, number, node);
+/// Tests that agents without `--interface` discover `tunl0`, which has no Ethernet header, and
+/// reach the pods behind it.
+pub(crate) fn pods_behind_an_ipip_tunnel_are_reachable() -> Result<(), Failed> {
+    let testbed = shared_testbed();
+    on_each_node(testbed, |number, node| {
+        create_ipip_tunnel(testbed, number, node);
         start_pod(number, node);
-        let manifests = pod_service(site);
+        let manifests = pod_service_manifest(testbed);
         node.sh(&format!(
             "echo '{manifests}' >/etc/naru/manifests/pods.yaml"
         ));
-        let router = site.client.machine.address;
+        let router = testbed.client.machine.address;
         node.sh(&format!("ip route replace default via {router}"));
         node.sh("sed -i 's/--interface [^ \"]*//g' /etc/naru/naru.env && systemctl restart naru");
     });
-    wait_for_even_shares(site, &site.client, &format!("{POD_VIP}/name"));
-    for node in &site.nodes {
-        let status = node.naru("status");
+    wait_for_even_shares(testbed, &testbed.client, &format!("{POD_VIP}/name"));
+    for node in &testbed.nodes {
+        let status = node.naru_json("status");
         let attachments = status["attachments"].as_array().expect("attachments");
         let on_tunnel = attachments.iter().any(|link| link["interface"] == "tunl0");
         assert!(on_tunnel, "{status:#}");
     }
-    // One download from each pod.
-    for _ in &site.nodes {
+    // With round robin, this downloads once from each pod.
+    for _ in &testbed.nodes {
         let download = format!("curl -sS --max-time 30 {POD_VIP}/large | wc -c");
-        assert_eq!(site.client.sh(&download), DOWNLOAD_BYTES.to_string());
+        assert_eq!(testbed.client.sh(&download), DOWNLOAD_BYTES.to_string());
     }
     Ok(())
 }
 
-/// Every node has the virtual IP on `kube-ipvs0` and an IPVS service for it.
-pub(crate) fn address_on_kube_ipvs0() -> Result<(), Failed> {
-    let site = site();
-    let vip = site.testbed.vip.to_string();
-    on_each_node(site, |_, node| {
-        // kube-proxy's strictARP: the kernel does not answer for the addresses of kube-ipvs0.
+/// Tests that only one node announces and serves the VIP when every node has it on `kube-ipvs0` and
+/// has an IPVS service for it.
+pub(crate) fn vip_on_kube_ipvs0_is_announced_by_one_node() -> Result<(), Failed> {
+    let testbed = shared_testbed();
+    let vip = testbed.layout.vip.to_string();
+    on_each_node(testbed, |_, node| {
+        // Like kube-proxy's `strictARP`: the kernel does not answer ARP for the addresses on
+        // kube-ipvs0.
         node.sh("sysctl net.ipv4.conf.all.arp_ignore=1 net.ipv4.conf.all.arp_announce=2");
         node.sh("modprobe dummy numdummies=0 && ip link add kube-ipvs0 type dummy");
         node.sh("modprobe -a ip_vs ip_vs_rr nf_conntrack && sysctl net.ipv4.vs.conntrack=1");
         for address in [&vip, CLUSTER_IP] {
             node.sh(&format!("ipvsadm -A -t {address}:80 -s rr"));
-            for backend in site.testbed.nodes() {
+            for backend in testbed.layout.nodes() {
                 let backend = backend.address;
                 node.sh(&format!("ipvsadm -a -t {address}:80 -r {backend}:3000 -m"));
             }
             node.sh(&format!("ip address add {address}/32 dev kube-ipvs0"));
         }
-        // kube-proxy masquerades what a node itself sends to a cluster IP.
+        // kube-proxy masquerades the node's own traffic to a cluster IP.
         node.sh(&format!(
             "iptables -t nat -A POSTROUTING -s {CLUSTER_IP} -j MASQUERADE --random-fully"
         ));
     });
-    for node in &site.nodes {
-        wait_for_even_shares(site, node, CLUSTER_IP);
+    for node in &testbed.nodes {
+        wait_for_even_shares(testbed, node, CLUSTER_IP);
     }
-    // An agent that starts must not take the address for somebody else's either.
-    site.owner().sh("systemctl restart naru");
-    site.client.sh("ip neighbour flush dev eth1");
-    wait_for_even_shares(site, &site.client, &vip);
+    // A restarting agent must not treat the VIP on kube-ipvs0 as an address conflict either.
+    testbed.vip_owner().sh("systemctl restart naru");
+    testbed.client.sh("ip neighbour flush dev eth1");
+    wait_for_even_shares(testbed, &testbed.client, &vip);
 
-    let replies = site.client.sh(&format!("arping -b -c 3 -I eth1 {vip}"));
-    let has_replied = |node: &&Guest| replies.to_lowercase().contains(&node.link);
+    let replies = testbed.client.sh(&format!("arping -b -c 3 -I eth1 {vip}"));
+    let has_replied = |node: &&Guest| replies.to_lowercase().contains(&node.mac);
     assert_eq!(
-        site.nodes.iter().filter(has_replied).count(),
+        testbed.nodes.iter().filter(has_replied).count(),
         1,
         "{replies}"
     );
-    // Naru has taken the client's connections before IPVS saw them.
-    on_each_node(site, |_, node| {
+    // Naru handles the client's connections before they reach IPVS, so the IPVS counters stay at
+    // zero.
+    on_each_node(testbed, |_, node| {
         node.sh("ipvsadm --zero");
     });
-    assert_eq!(count_answers(&site.client, &vip), even_shares(site));
-    for node in &site.nodes {
+    assert_eq!(count_answers(&testbed.client, &vip), even_shares(testbed));
+    for node in &testbed.nodes {
         let connections =
             format!("ipvsadm -L -n --stats -t {vip}:80 | awk '/^TCP/ {{ print $3 }}'");
         assert_eq!(node.sh(&connections), "0", "{}", node.machine.name);
@@ -99,10 +104,10 @@ pub(crate) fn address_on_kube_ipvs0() -> Result<(), Failed> {
     Ok(())
 }
 
-/// Runs `configure` on all nodes at once, with each node's number from 1.
-fn on_each_node(site: &Site, configure: impl Fn(usize, &Guest) + Sync) {
+/// Runs `configure` on all nodes in parallel, passing each node's number, starting at 1.
+fn on_each_node(testbed: &VmTestbed, configure: impl Fn(usize, &Guest) + Sync) {
     thread::scope(|scope| {
-        for (number, node) in (1..).zip(&site.nodes) {
+        for (number, node) in (1..).zip(&testbed.nodes) {
             let configure = &configure;
             scope.spawn(move || configure(number, node));
         }
@@ -110,10 +115,10 @@ fn on_each_node(site: &Site, configure: impl Fn(usize, &Guest) + Sync) {
 }
 
 /// Sets up `tunl0` and the routes that Calico's BIRD installs with `ipipMode: Always`.
-fn create_ipip_tunnel(site: &Site, number: usize, node: &Guest) {
+fn create_ipip_tunnel(testbed: &VmTestbed, number: usize, node: &Guest) {
     node.sh("sysctl net.ipv4.ip_forward=1 && modprobe ipip && ip link set tunl0 mtu 1480 up");
     node.sh(&format!("ip address add 10.244.{number}.0/32 dev tunl0"));
-    for (block, peer) in (1..).zip(site.testbed.nodes()) {
+    for (block, peer) in (1..).zip(testbed.layout.nodes()) {
         let route = match block == number {
             true => format!("blackhole 10.244.{block}.0/26"),
             false => format!("10.244.{block}.0/26 via {} dev tunl0 onlink", peer.address),
@@ -122,7 +127,8 @@ fn create_ipip_tunnel(site: &Site, number: usize, node: &Guest) {
     }
 }
 
-/// Starts a file server behind a routed veth. `/name` has the node's name.
+/// Starts an HTTP file server in a pod namespace behind a routed veth. `/name` returns the node's
+/// name.
 fn start_pod(number: usize, node: &Guest) {
     let address = format!("10.244.{number}.2");
     let commands = [
@@ -144,9 +150,10 @@ fn start_pod(number: usize, node: &Guest) {
     node.sh(&commands.join(" && "));
 }
 
-/// Returns a Service at [`POD_VIP`] and its EndpointSlice, on one line.
-fn pod_service(site: &Site) -> serde_json::Value {
-    let endpoints = (1..).zip(site.testbed.nodes()).map(|(number, node)| {
+/// Returns the manifest of a Service at [`POD_VIP`] and its EndpointSlice, as JSON that prints on
+/// one line.
+fn pod_service_manifest(testbed: &VmTestbed) -> serde_json::Value {
+    let endpoints = (1..).zip(testbed.layout.nodes()).map(|(number, node)| {
         serde_json::json!({ "addresses": [format!("10.244.{number}.2")], "nodeName": node.name })
     });
     serde_json::json!({ "apiVersion": "v1", "kind": "List", "items": [{
@@ -166,7 +173,7 @@ fn pod_service(site: &Site) -> serde_json::Value {
     }] })
 }
 
-/// Sends six requests, and counts each distinct line of the answers and errors.
+/// Sends six requests, and counts each distinct line of the responses and error messages.
 fn count_answers(client: &Guest, url: &str) -> BTreeMap<String, usize> {
     let requests = format!("for _ in 1 2 3 4 5 6; do curl -sS --max-time 5 {url} 2>&1; done");
     let mut counts = BTreeMap::new();
@@ -176,18 +183,18 @@ fn count_answers(client: &Guest, url: &str) -> BTreeMap<String, usize> {
     counts
 }
 
-fn even_shares(site: &Site) -> BTreeMap<String, usize> {
-    let names = site.testbed.nodes().map(|node| node.name.clone());
+fn even_shares(testbed: &VmTestbed) -> BTreeMap<String, usize> {
+    let names = testbed.layout.nodes().map(|node| node.name.clone());
     names.map(|name| (name, 2)).collect()
 }
 
-fn wait_for_even_shares(site: &Site, client: &Guest, url: &str) {
-    let waited = until(SETTLE, || match count_answers(client, url) {
-        counts if counts == even_shares(site) => Ok(()),
+fn wait_for_even_shares(testbed: &VmTestbed, client: &Guest, url: &str) {
+    let waited = retry_until_ok(CONVERGENCE_TIMEOUT, || match count_answers(client, url) {
+        counts if counts == even_shares(testbed) => Ok(()),
         counts => Err(counts),
     });
     if let Err(counts) = waited {
-        let statuses = site.nodes.iter().map(|node| node.run("naru status").1);
+        let statuses = testbed.nodes.iter().map(|node| node.run("naru status").1);
         let statuses: Vec<_> = statuses.collect();
         let client = &client.machine.name;
         panic!("{client} to {url}: {counts:?}\n{}", statuses.join("\n"));

@@ -1,24 +1,25 @@
-//! The package's service: its rights, its restarts, what it remembers.
+//! Tests the package's systemd service: its privileges, restarts and persistent state.
 
 use std::time::Duration;
 
 use libtest_mimic::Failed;
-use naru_lab::until;
+use naru_lab::retry_until_ok;
 
 use crate::{
     guest::Guest,
-    vm_testbed::{Site, site, tally},
+    vm_testbed::{VmTestbed, count_responses_by_node, shared_testbed},
 };
 
-/// CAP_NET_ADMIN, CAP_NET_RAW, CAP_LEASE, CAP_PERFMON and CAP_BPF, by their bits.
-const CAPABILITIES: u64 = 1 << 12 | 1 << 13 | 1 << 28 | 1 << 38 | 1 << 39;
-/// How long an agent may take to be back.
-const BACK: Duration = Duration::from_secs(180);
-/// How long a machine may take to boot again.
-const REBOOT: Duration = Duration::from_secs(240);
+/// The agent's expected capability mask: CAP_NET_ADMIN, CAP_NET_RAW, CAP_LEASE, CAP_PERFMON and
+/// CAP_BPF.
+const EXPECTED_CAPABILITIES: u64 = 1 << 12 | 1 << 13 | 1 << 28 | 1 << 38 | 1 << 39;
+/// The time allowed for an agent to restart.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(180);
+/// The time allowed for a VM to reboot.
+const REBOOT_TIMEOUT: Duration = Duration::from_secs(240);
 
-pub(crate) fn rights() -> Result<(), Failed> {
-    let node = &site().nodes[0];
+pub(crate) fn agent_has_minimal_privileges() -> Result<(), Failed> {
+    let node = &shared_testbed().nodes[0];
     let status = node.sh(&format!("cat /proc/{}/status", main_pid(node)));
     let field = |name: &str| {
         let line = status.lines().find_map(|line| line.strip_prefix(name));
@@ -27,151 +28,167 @@ pub(crate) fn rights() -> Result<(), Failed> {
             .to_owned()
     };
     for set in ["CapEff:", "CapPrm:", "CapBnd:"] {
-        let held = u64::from_str_radix(&field(set), 16)?;
-        assert_eq!(held, CAPABILITIES, "{set} {held:x}");
+        let capabilities = u64::from_str_radix(&field(set), 16)?;
+        assert_eq!(
+            capabilities, EXPECTED_CAPABILITIES,
+            "{set} {capabilities:x}"
+        );
     }
     assert_eq!(field("NoNewPrivs:"), "1");
     assert_eq!(field("Seccomp:"), "2");
 
-    // Where it is, nothing can be written to but what is its own.
-    let inside = format!("nsenter --target {} --mount", main_pid(node));
+    // In the agent's mount namespace, only its own directories are writable.
+    let nsenter = format!("nsenter --target {} --mount", main_pid(node));
     for dir in [
         "/etc/naru",
         "/usr/bin",
         "/proc/sys/net/ipv4",
         "/sys/fs/cgroup",
     ] {
-        let (status, output) = node.run(&format!("{inside} touch {dir}/probe"));
+        let (status, output) = node.run(&format!("{nsenter} touch {dir}/probe"));
         assert_ne!(status, 0, "{dir} can be written to: {output}");
     }
     for dir in ["/run/naru", "/var/lib/naru"] {
-        node.sh(&format!("{inside} touch {dir}/probe && rm {dir}/probe"));
+        node.sh(&format!("{nsenter} touch {dir}/probe && rm {dir}/probe"));
         assert_eq!(node.sh(&format!("stat -c %a {dir}")), "700");
     }
-    // What is pinned there is seen out here as well, which is how it outlives the agent.
+    // The pins are visible outside the agent's mount namespace too, so they outlive the agent.
     assert!(node.sh("ls /sys/fs/bpf/naru").contains('v'));
     Ok(())
 }
 
-pub(crate) fn managed() -> Result<(), Failed> {
-    let site = site();
-    // No address is to move.
-    let node = another(site);
-    let before = main_pid(node);
+pub(crate) fn systemd_reloads_agent_and_reports_failed_start() -> Result<(), Failed> {
+    let testbed = shared_testbed();
+    // Use a node that does not own the VIP, so that no failover happens.
+    let node = non_owner_node(testbed);
+    let old_pid = main_pid(node);
     node.sh("systemctl reload naru");
-    assert_eq!(main_pid(node), before);
+    assert_eq!(main_pid(node), old_pid);
     node.sh("naru status");
 
     let dir = "/run/systemd/system/naru.service.d";
-    let wrong = "[Service]\\nExecStart=\\nExecStart=/usr/bin/naru agent\\n";
+    let invalid_override = "[Service]\\nExecStart=\\nExecStart=/usr/bin/naru agent\\n";
     node.sh(&format!(
-        "mkdir -p {dir} && printf '{wrong}' >{dir}/wrong.conf && systemctl daemon-reload"
+        "mkdir -p {dir} && printf '{invalid_override}' >{dir}/wrong.conf && systemctl daemon-reload"
     ));
-    let (status, told) = node.run("systemctl restart naru");
-    assert_ne!(status, 0, "{told}");
+    let (status, output) = node.run("systemctl restart naru");
+    assert_ne!(status, 0, "{output}");
     assert_eq!(node.sh("systemctl is-failed naru"), "failed", "no restart");
     node.sh(&format!("rm -r {dir} && systemctl daemon-reload"));
-    // It returns when the agent serves.
+    // `systemctl start` returns only once the agent is ready.
     node.sh("systemctl start naru && naru status");
     Ok(())
 }
 
-pub(crate) fn killed() -> Result<(), Failed> {
-    let site = site();
-    let owner = site.owner();
-    let before = main_pid(owner);
-    site.begin_asking();
+pub(crate) fn killed_agent_is_restarted() -> Result<(), Failed> {
+    let testbed = shared_testbed();
+    let owner = testbed.vip_owner();
+    let old_pid = main_pid(owner);
+    testbed.start_background_requests();
     owner.sh("systemctl kill --signal KILL naru");
-    back(owner, &before);
-    let requests = site.end_asking();
-    assert!(tally(&requests).len() == site.nodes.len(), "{requests:?}");
+    wait_for_agent_restart(owner, &old_pid);
+    let requests = testbed.stop_background_requests();
+    assert!(
+        count_responses_by_node(&requests).len() == testbed.nodes.len(),
+        "{requests:?}"
+    );
     Ok(())
 }
 
-pub(crate) fn upgraded() -> Result<(), Failed> {
-    let site = site();
-    let owner = site.owner();
-    let before = main_pid(owner);
-    let all: Vec<&Guest> = site.nodes.iter().collect();
-    let drained = drain(site, owner, &all);
-    site.begin_asking();
+pub(crate) fn drain_survives_package_upgrade() -> Result<(), Failed> {
+    let testbed = shared_testbed();
+    let owner = testbed.vip_owner();
+    let old_pid = main_pid(owner);
+    let all_nodes: Vec<&Guest> = testbed.nodes.iter().collect();
+    let drained = drain_other_node(testbed, owner, &all_nodes);
+    testbed.start_background_requests();
     owner.sh("dpkg --install /vagrant/naru.deb");
-    back(owner, &before);
-    let requests = site.end_asking();
-    let counts = tally(&requests);
+    wait_for_agent_restart(owner, &old_pid);
+    let requests = testbed.stop_background_requests();
+    let counts = count_responses_by_node(&requests);
     assert!(counts.values().sum::<usize>() >= 10, "{counts:?}");
     assert!(!counts.contains_key(drained), "{counts:?}");
     assert!(owner.sh("cat /etc/naru/naru.env").contains("eth1"));
-    undrain(site, &all, drained);
+    undrain_node(testbed, &all_nodes, drained);
     Ok(())
 }
 
-pub(crate) fn rebooted() -> Result<(), Failed> {
-    let site = site();
-    // What becomes of the address is the last case's affair.
-    let node = another(site);
-    let drained = drain(site, node, &[node]);
-    let boot = node.sh("cat /proc/sys/kernel/random/boot_id");
-    // The answer may get lost with the machine.
+pub(crate) fn drain_survives_reboot() -> Result<(), Failed> {
+    let testbed = shared_testbed();
+    // Use a node that does not own the VIP. The last case tests failover.
+    let node = non_owner_node(testbed);
+    let drained = drain_other_node(testbed, node, &[node]);
+    let boot_id = node.sh("cat /proc/sys/kernel/random/boot_id");
+    // Delay the reboot, or the command's response could be lost.
     node.sh("systemd-run --on-active=1 systemctl reboot");
-    node.wait_up();
-    assert_ne!(node.sh("cat /proc/sys/kernel/random/boot_id"), boot);
-    site.prepare(node);
-    node.wait_for("the agent answers", REBOOT, "naru status");
-    let backend = backend(site, drained);
-    let status = node.naru("status");
+    node.wait_for_boot();
+    assert_ne!(node.sh("cat /proc/sys/kernel/random/boot_id"), boot_id);
+    testbed.configure_hostname_and_addresses(node);
+    node.wait_for("the agent answers", REBOOT_TIMEOUT, "naru status");
+    let backend = backend_address(testbed, drained);
+    let status = node.naru_json("status");
     assert_eq!(status["drained"], serde_json::json!([backend]));
     node.sh(&format!("naru drain {backend} --undo"));
-    // Its server is in turn again.
-    let serving = until(REBOOT, || {
-        let requests = site.ask(12);
-        let answered = requests.iter().all(|request| request.who.is_ok());
-        let all = answered && tally(&requests).len() == site.nodes.len();
-        if all { Ok(()) } else { Err(requests) }
+    // The undrained backend gets requests again.
+    let serving = retry_until_ok(REBOOT_TIMEOUT, || {
+        let requests = testbed.send_requests(12);
+        let answered = requests.iter().all(|request| request.responder.is_ok());
+        let all_serve = answered && count_responses_by_node(&requests).len() == testbed.nodes.len();
+        if all_serve { Ok(()) } else { Err(requests) }
     });
-    serving.expect("it serves");
+    serving.expect("all nodes serve requests");
     Ok(())
 }
 
-/// A node that does not announce.
-fn another(site: &Site) -> &Guest {
-    let owner = site.owner().link.clone();
-    let node = site.nodes.iter().find(|node| node.link != owner);
+/// Returns a node that does not announce the VIP.
+fn non_owner_node(testbed: &VmTestbed) -> &Guest {
+    let owner_mac = testbed.vip_owner().mac.clone();
+    let node = testbed.nodes.iter().find(|node| node.mac != owner_mac);
     node.expect("another node")
 }
 
-/// Takes the server of another node than this one out, by these agents; gives its name.
-fn drain<'a>(site: &'a Site, node: &Guest, by: &[&Guest]) -> &'a str {
-    let mut names = site.nodes.iter().map(|other| other.machine.name.as_str());
+/// Picks a node other than `node`, and drains its backend on each of `agents`. Returns the name of
+/// the drained node.
+fn drain_other_node<'a>(testbed: &'a VmTestbed, node: &Guest, agents: &[&Guest]) -> &'a str {
+    let mut names = testbed
+        .nodes
+        .iter()
+        .map(|candidate| candidate.machine.name.as_str());
     let drained = names.rfind(|name| *name != node.machine.name);
     let drained = drained.expect("another node");
-    for guest in by {
-        guest.sh(&format!("naru drain {}", backend(site, drained)));
+    for guest in agents {
+        guest.sh(&format!("naru drain {}", backend_address(testbed, drained)));
     }
     drained
 }
 
-fn undrain(site: &Site, by: &[&Guest], drained: &str) {
-    for guest in by {
-        guest.sh(&format!("naru drain {} --undo", backend(site, drained)));
+fn undrain_node(testbed: &VmTestbed, agents: &[&Guest], drained: &str) {
+    for guest in agents {
+        guest.sh(&format!(
+            "naru drain {} --undo",
+            backend_address(testbed, drained)
+        ));
     }
-    assert_eq!(tally(&site.ask(12)).len(), site.nodes.len());
+    assert_eq!(
+        count_responses_by_node(&testbed.send_requests(12)).len(),
+        testbed.nodes.len()
+    );
 }
 
-/// The address of a node's server.
-fn backend(site: &Site, node: &str) -> String {
-    let mut machines = site.testbed.nodes();
+/// Returns the `IP:PORT` of the backend server on a node.
+fn backend_address(testbed: &VmTestbed, node: &str) -> String {
+    let mut machines = testbed.layout.nodes();
     let machine = machines.find(|machine| machine.name == node);
     format!("{}:3000", machine.expect("a node").address)
 }
 
-/// Waits for an agent that is another process than before.
-fn back(node: &Guest, before: &str) {
+/// Waits until the agent runs with a PID other than `old_pid` and answers `naru status`.
+fn wait_for_agent_restart(node: &Guest, old_pid: &str) {
     let pid = "systemctl show --property MainPID --value naru";
     node.wait_for(
         "the agent is back",
-        BACK,
-        &format!("p=$({pid}); test $p != 0 && test $p != {before} && naru status"),
+        RESTART_TIMEOUT,
+        &format!("p=$({pid}); test $p != 0 && test $p != {old_pid} && naru status"),
     );
 }
 

@@ -1,5 +1,5 @@
-//! The testbed: three nodes and a client, provisioned as Vagrant does it, and requests
-//! from the client.
+//! The VM testbed: three nodes and a client, provisioned with the Vagrant scripts. Also sends
+//! requests from the client and evaluates them.
 
 use std::{
     collections::BTreeMap,
@@ -11,110 +11,116 @@ use std::{
 
 use naru_lab::{
     Topology,
-    testbed::{Machine, Part, Testbed},
+    testbed::{Machine, MachineRole, Testbed},
 };
 use tempfile::TempDir;
 
 use crate::{guest::Guest, hub};
 
-/// Asks in the client. Not among what Vagrant shares, as it is the test's own.
-const PROBE: &str = include_str!("probe.py");
-/// How long a single request may take, in a machine that may not run for a while.
-const REQUEST: u32 = 5;
-/// How often an address moves when its node's agent is started anew: away and back.
-const MOVES: usize = 2;
-/// Where the client's background requests are written.
-const LOG: &str = "/tmp/probe.log";
+/// The script that sends requests from the client VM. Only this test uses it, so it is not in
+/// Vagrant's shared folder.
+const PROBE_SCRIPT: &str = include_str!("probe.py");
+/// The timeout of one request, in seconds. It allows for a VM that is not scheduled for a while.
+const REQUEST_TIMEOUT_SECS: u32 = 5;
+/// The number of VIP moves that a restart of the owner's agent may cause: to another node and back.
+const MAX_VIP_MOVES: usize = 2;
+/// The file in the client VM that logs the results of background requests.
+const PROBE_LOG: &str = "/tmp/probe.log";
 
-/// The machines.
-pub(crate) struct Site {
-    pub(crate) testbed: Testbed,
+/// The running VMs of the testbed: three nodes and a client.
+pub(crate) struct VmTestbed {
+    pub(crate) layout: Testbed,
     pub(crate) nodes: Vec<Guest>,
     pub(crate) client: Guest,
-    /// Holds the sockets.
-    dir: TempDir,
+    /// The temporary directory with the Unix sockets of the hub and the command channels.
+    socket_dir: TempDir,
 }
 
-/// A request: when it ended by the client's clock, who announced the virtual IP then, by link
-/// address, and who answered.
+/// The result of one HTTP request from the client VM to the VIP.
 #[derive(Clone, Debug)]
-pub(crate) struct Request {
-    pub(crate) ended: f64,
-    owner: String,
-    pub(crate) who: Result<String, String>,
+pub(crate) struct RequestRecord {
+    /// The time at which the request ended, in seconds on the client's monotonic clock.
+    pub(crate) ended_at: f64,
+    /// The MAC address for the VIP in the client's ARP cache when the request ended.
+    owner_mac: String,
+    /// The name of the node that answered, or the error message.
+    pub(crate) responder: Result<String, String>,
 }
 
-/// All machines, up and provisioned: by the first who asks.
-pub(crate) fn site() -> &'static Site {
-    SITE.get_or_init(Site::up)
+/// Returns the testbed that all cases share. The first call boots and provisions the VMs.
+pub(crate) fn shared_testbed() -> &'static VmTestbed {
+    TESTBED.get_or_init(VmTestbed::boot_and_provision)
 }
 
-/// Switches everything off and removes the sockets.
-pub(crate) fn end() {
-    if let Some(site) = SITE.get() {
-        for guest in site.guests() {
+/// Kills all VMs and removes their sockets.
+pub(crate) fn shut_down_testbed() {
+    if let Some(testbed) = TESTBED.get() {
+        for guest in testbed.guests() {
             guest.kill();
         }
-        // What is static is never dropped.
-        let _ = fs::remove_dir_all(site.dir.path());
+        // A static is never dropped, so remove the temporary directory explicitly.
+        let _ = fs::remove_dir_all(testbed.socket_dir.path());
     }
 }
 
-static SITE: OnceLock<Site> = OnceLock::new();
+static TESTBED: OnceLock<VmTestbed> = OnceLock::new();
 
-// === impl Site ===
+// === impl VmTestbed ===
 
-impl Site {
-    fn up() -> Self {
+impl VmTestbed {
+    fn boot_and_provision() -> Self {
         let started = Instant::now();
-        let testbed = Testbed::new(&Topology::nuc());
-        // Below /tmp, as the path of a socket has 107 bytes at most.
+        let layout = Testbed::new(&Topology::three_nodes_five_pods());
+        // Use a short path under /tmp, because a Unix socket path is limited to 107 bytes.
         let dir = tempfile::Builder::new().prefix("naru-vm-").tempdir();
         let dir = dir.expect("a directory");
-        let cables = hub::start(dir.path(), testbed.machines.len());
-        let mut guests: Vec<Guest> = testbed
+        let hub_ports = hub::start_hub(dir.path(), layout.machines.len());
+        let mut guests: Vec<Guest> = layout
             .machines
             .iter()
             .enumerate()
-            .map(|(number, machine)| Guest::start(machine, number, &cables[number], dir.path()))
+            .map(|(number, machine)| Guest::start(machine, number, &hub_ports[number], dir.path()))
             .collect();
         let client = guests.pop().expect("a client");
-        let site = Self {
-            testbed,
+        let testbed = Self {
+            layout,
             nodes: guests,
             client,
-            dir,
+            socket_dir: dir,
         };
         thread::scope(|scope| {
-            for guest in site.guests() {
+            for guest in testbed.guests() {
                 scope.spawn(|| {
-                    guest.wait_up();
+                    guest.wait_for_boot();
                     println!("{}: up after {:.0?}", guest.machine.name, started.elapsed());
-                    site.prepare(guest);
-                    let said = site.provision(guest);
-                    let (name, said) = (&guest.machine.name, said.replace('\n', "\n  "));
+                    testbed.configure_hostname_and_addresses(guest);
+                    let output = testbed.run_provisioning_script(guest);
+                    let (name, output) = (&guest.machine.name, output.replace('\n', "\n  "));
                     println!(
-                        "{name}: provisioned after {:.0?}\n  {said}",
+                        "{name}: provisioned after {:.0?}\n  {output}",
                         started.elapsed()
                     );
                 });
             }
         });
-        let hex: String = PROBE.bytes().map(|byte| format!("{byte:02x}")).collect();
-        site.client.sh(&format!(
+        let hex: String = PROBE_SCRIPT
+            .bytes()
+            .map(|byte| format!("{byte:02x}"))
+            .collect();
+        testbed.client.sh(&format!(
             "python3 -c \"open('/tmp/probe.py', 'wb').write(bytes.fromhex('{hex}'))\""
         ));
-        site
+        testbed
     }
 
     pub(crate) fn guests(&self) -> impl Iterator<Item = &Guest> {
         self.nodes.iter().chain([&self.client])
     }
 
-    /// What Vagrant itself does to a machine: its name and its addresses.
-    pub(crate) fn prepare(&self, guest: &Guest) {
+    /// Sets the VM's hostname and IP addresses, as Vagrant does before provisioning.
+    pub(crate) fn configure_hostname_and_addresses(&self, guest: &Guest) {
         let Machine { name, address, .. } = &guest.machine;
-        let prefix = self.testbed.lan.prefix_len();
+        let prefix = self.layout.lan_subnet.prefix_len();
         guest.sh(&format!("hostname {name} && echo {name} >/etc/hostname"));
         guest.sh("ip address replace 10.0.2.15/24 dev eth0 && ip link set eth0 up");
         guest.sh(&format!(
@@ -122,111 +128,120 @@ impl Site {
         ));
     }
 
-    /// Runs the script that Vagrant runs.
-    fn provision(&self, guest: &Guest) -> String {
+    /// Runs the VM's Vagrant provisioning script, and returns its output.
+    fn run_provisioning_script(&self, guest: &Guest) -> String {
         let Machine { address, role, .. } = &guest.machine;
         let script = match role {
-            Part::Client => "client.sh",
+            MachineRole::Client => "client.sh",
             _ => "node.sh",
         };
-        let first = &self.testbed.machines[0];
+        let control_plane = &self.layout.machines[0];
         guest.sh(&format!(
             "ADDRESS={address} CLUSTER=none CONTROL_PLANE={} PODS={} VIP={} \
              bash /vagrant/provision/{script}",
-            first.address, self.testbed.pods, self.testbed.vip
+            control_plane.address, self.layout.pod_cidr, self.layout.vip
         ))
     }
 
-    /// The node whose card the client sends to when it sends to the virtual IP.
-    pub(crate) fn owner(&self) -> &Guest {
-        // So that it knows one.
-        self.ask(1);
-        let show = format!("ip neighbour show {}", self.testbed.vip);
+    /// Returns the node that announces the VIP, according to the client's ARP cache.
+    pub(crate) fn vip_owner(&self) -> &Guest {
+        // Send a request to populate the ARP cache.
+        self.send_requests(1);
+        let show = format!("ip neighbour show {}", self.layout.vip);
         let entry = self.client.sh(&show);
-        let owner = self.nodes.iter().find(|node| entry.contains(&node.link));
-        owner.unwrap_or_else(|| panic!("nobody has {}: {entry}", self.testbed.vip))
+        let owner = self.nodes.iter().find(|node| entry.contains(&node.mac));
+        owner.unwrap_or_else(|| panic!("no node announces {}: {entry}", self.layout.vip))
     }
 
-    /// So many requests by the virtual IP, one after the other.
-    pub(crate) fn ask(&self, count: usize) -> Vec<Request> {
-        requests(&self.client.sh(&self.probe(count, 0.0)))
+    /// Sends `count` sequential requests from the client to the VIP, and returns their results.
+    pub(crate) fn send_requests(&self, count: usize) -> Vec<RequestRecord> {
+        parse_probe_output(&self.client.sh(&self.probe_command(count, 0.0)))
     }
 
-    /// Has the client ask every 100 ms, until [`Self::end_asking`].
-    pub(crate) fn begin_asking(&self) {
-        let probe = self.probe(0, 0.1);
+    /// Starts sending a request from the client every 100 ms, until
+    /// [`Self::stop_background_requests`] is called.
+    pub(crate) fn start_background_requests(&self) {
+        let probe = self.probe_command(0, 0.1);
         self.client.sh(&format!(
-            "nohup {probe} >{LOG} 2>&1 & echo $! >/tmp/probe.pid"
+            "nohup {probe} >{PROBE_LOG} 2>&1 & echo $! >/tmp/probe.pid"
         ));
         self.client.wait_for(
             "requests are under way",
             Duration::from_secs(60),
-            &format!("test $(wc -l <{LOG}) -ge 5"),
+            &format!("test $(wc -l <{PROBE_LOG}) -ge 5"),
         );
     }
 
-    /// What became of the requests so far.
-    pub(crate) fn asked(&self) -> Vec<Request> {
-        requests(&self.client.sh(&format!("cat {LOG}")))
+    /// Returns the results of the background requests so far.
+    pub(crate) fn background_results(&self) -> Vec<RequestRecord> {
+        parse_probe_output(&self.client.sh(&format!("cat {PROBE_LOG}")))
     }
 
-    /// Ends the requests and gives what became of them.
-    pub(crate) fn end_asking(&self) -> Vec<Request> {
+    /// Stops the background requests and returns their results.
+    pub(crate) fn stop_background_requests(&self) -> Vec<RequestRecord> {
         self.client
             .sh("kill $(cat /tmp/probe.pid); while kill -0 $(cat /tmp/probe.pid) 2>/dev/null; do sleep 0.1; done");
-        self.asked()
+        self.background_results()
     }
 
-    fn probe(&self, count: usize, pause: f64) -> String {
-        let url = format!("http://{}/", self.testbed.vip);
-        format!("python3 /tmp/probe.py {url} {REQUEST} {count} {pause}")
+    fn probe_command(&self, count: usize, pause: f64) -> String {
+        let url = format!("http://{}/", self.layout.vip);
+        format!("python3 /tmp/probe.py {url} {REQUEST_TIMEOUT_SECS} {count} {pause}")
     }
 }
 
-fn requests(text: &str) -> Vec<Request> {
+fn parse_probe_output(text: &str) -> Vec<RequestRecord> {
     text.lines()
         .map(|line| {
             let mut words = line.splitn(3, ' ');
             let mut word = || words.next().unwrap_or_else(|| panic!("{line}"));
-            let (ended, owner, who) = (word(), word(), word());
-            Request {
-                ended: ended.parse().unwrap_or_else(|_| panic!("{line}")),
-                owner: owner.to_owned(),
-                who: match who.strip_prefix("! ") {
+            let (ended, owner, responder) = (word(), word(), word());
+            RequestRecord {
+                ended_at: ended.parse().unwrap_or_else(|_| panic!("{line}")),
+                owner_mac: owner.to_owned(),
+                responder: match responder.strip_prefix("! ") {
                     Some(reason) => Err(reason.to_owned()),
-                    None => Ok(who.to_owned()),
+                    None => Ok(responder.to_owned()),
                 },
             }
         })
         .collect()
 }
 
-/// How often each node has answered; fails where a request has.
+/// Counts the responses of each node. Panics if a request failed unexpectedly, or if the VIP moved
+/// more than [`MAX_VIP_MOVES`] times.
 ///
-/// For each time that the virtual IP moved, one may: a connection that is under way then is
-/// unknown to the node that it comes to, as this service is in mode `nat`. It may move [`MOVES`]
-/// times.
-pub(crate) fn tally(requests: &[Request]) -> BTreeMap<&str, usize> {
+/// One connection reset is tolerated for each VIP move. The Service uses `nat` mode, so the new
+/// owner has no flow entry for a connection that is in flight.
+pub(crate) fn count_responses_by_node(requests: &[RequestRecord]) -> BTreeMap<&str, usize> {
     let moves = requests
         .windows(2)
-        .filter(|pair| pair[0].owner != pair[1].owner)
+        .filter(|pair| pair[0].owner_mac != pair[1].owner_mac)
         .count();
-    assert!(moves <= MOVES, "{moves} moves: {}", turns(requests));
-    let mut tally = BTreeMap::new();
-    let mut reset = 0;
+    assert!(
+        moves <= MAX_VIP_MOVES,
+        "{moves} moves: {}",
+        format_moves_and_failures(requests)
+    );
+    let mut counts = BTreeMap::new();
+    let mut resets = 0;
     for request in requests {
-        match &request.who {
-            Ok(who) => *tally.entry(who.as_str()).or_default() += 1,
-            Err(reason) if reset < moves && reason.contains("reset by peer") => reset += 1,
-            Err(reason) => panic!("after {moves} moves, {reason}: {}", turns(requests)),
+        match &request.responder {
+            Ok(responder) => *counts.entry(responder.as_str()).or_default() += 1,
+            Err(reason) if resets < moves && reason.contains("reset by peer") => resets += 1,
+            Err(reason) => panic!(
+                "after {moves} moves, {reason}: {}",
+                format_moves_and_failures(requests)
+            ),
         }
     }
-    tally
+    counts
 }
 
-/// Where the virtual IP moved or a request failed.
-fn turns(requests: &[Request]) -> String {
+/// Formats the requests that failed or at which the VIP moved, one per line.
+fn format_moves_and_failures(requests: &[RequestRecord]) -> String {
     let pairs = requests.windows(2);
-    let pairs = pairs.filter(|pair| pair[0].owner != pair[1].owner || pair[1].who.is_err());
+    let pairs =
+        pairs.filter(|pair| pair[0].owner_mac != pair[1].owner_mac || pair[1].responder.is_err());
     pairs.map(|pair| format!("\n{:?}", pair[1])).collect()
 }

@@ -1,4 +1,4 @@
-//! `cargo xtask bench`: builds what is measured, then becomes the program that measures.
+//! `cargo xtask bench`: builds release binaries, then replaces this process with `naru-bench`.
 
 #[path = "../../../bench/src/args.rs"]
 mod args;
@@ -10,20 +10,22 @@ use anyhow::Result;
 pub(crate) use self::args::Bench;
 use crate::{
     host,
-    setup::{self, Need},
+    setup::{self, Task},
 };
 
-/// Builds optimised programs and hands all arguments on.
+/// Builds release binaries, and executes `naru-bench` as root with the user's arguments.
 pub(crate) fn run(bench: &Bench) -> Result<ExitCode> {
-    let needs: &[Need] = match bench {
-        Bench::Forward(_) | Bench::Failover(_) => &[Need::Build, Need::Lab],
-        _ => &[Need::Build, Need::Lab, Need::Bench],
+    let tasks: &[Task] = match bench {
+        Bench::Forward(_) | Bench::Failover(_) => &[Task::Build, Task::Lab],
+        _ => &[Task::Build, Task::Lab, Task::Bench],
     };
-    setup::demand(needs)?;
-    let programs = host::release(&["naru", "naru-lab", "naru-bench"])?;
-    let mut command = host::as_root(&programs.join("naru-bench"))?;
-    // What stands after the name of this program and `bench`.
+    setup::require(tasks)?;
+    let bin_dir = host::build_release_binaries(&["naru", "naru-lab", "naru-bench"])?;
+    let mut command = host::root_command_with_env(&bin_dir.join("naru-bench"))?;
+    // Skips the program name and the `bench` subcommand.
     command.args(env::args_os().skip(2));
-    command.arg("--docs").arg(host::root().join("docs"));
+    command
+        .arg("--docs")
+        .arg(host::workspace_root().join("docs"));
     host::exec(&mut command)
 }

@@ -1,4 +1,5 @@
-//! Commands in the documentation are commands that exist.
+//! Tests that the `naru` and `cargo xtask` commands in the documentation are accepted by the real
+//! argument parsers.
 
 use std::path::Path;
 
@@ -6,102 +7,114 @@ use clap::{CommandFactory, error::ErrorKind};
 
 use crate::{files, host};
 
-/// A command line of a page.
-struct Line {
+/// A command line found in a documentation page.
+struct DocumentedCommand {
     words: Vec<String>,
-    /// Whether it can be copied as it is: it stands in a block, and has no placeholder.
-    whole: bool,
+    /// Whether the command must be valid as written: it is in a code block and has no placeholder.
+    is_complete: bool,
 }
 
 #[test]
-fn commands_in_the_docs_are_understood() {
-    let (mut known, mut wrong) = (0, Vec::new());
-    for path in pages() {
-        let text = files::read(&path).expect("a page");
-        for line in lines(&text) {
-            let parsed = match line.words[0].as_str() {
-                "naru" => naru::cli::Cli::command().try_get_matches_from(&line.words),
-                _ => crate::Cli::command().try_get_matches_from(&line.words[1..]),
+fn every_command_in_the_docs_is_accepted_by_the_cli_parser() {
+    let (mut checked, mut errors) = (0, Vec::new());
+    for path in markdown_pages() {
+        let text = files::read(&path).expect("the page is readable");
+        for command in extract_commands(&text) {
+            let parsed = match command.words[0].as_str() {
+                "naru" => naru::cli::Cli::command().try_get_matches_from(&command.words),
+                _ => crate::Cli::command().try_get_matches_from(&command.words[1..]),
             };
-            known += 1;
+            checked += 1;
             if let Err(error) = parsed
-                && is_mistake(error.kind(), line.whole)
+                && is_documentation_error(error.kind(), command.is_complete)
             {
                 let error = error.to_string();
                 let error = error.lines().next().unwrap_or_default();
-                wrong.push(format!(
+                errors.push(format!(
                     "{}: {}: {error}",
                     path.display(),
-                    line.words.join(" ")
+                    command.words.join(" ")
                 ));
             }
         }
     }
-    assert!(known > 100, "only {known} commands found");
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(checked > 100, "only {checked} commands found");
+    assert!(errors.is_empty(), "{}", errors.join("\n"));
 }
 
-pub(super) fn pages() -> Vec<std::path::PathBuf> {
-    let list = |dir: &Path| files::list(dir).expect("a directory");
-    let all = list(host::root())
+/// Returns the Markdown files in the workspace root and in `docs/`.
+pub(super) fn markdown_pages() -> Vec<std::path::PathBuf> {
+    let list = |dir: &Path| files::list_dir(dir).expect("the directory is readable");
+    let paths = list(host::workspace_root())
         .into_iter()
-        .chain(list(&host::root().join("docs")));
-    all.filter(|it| it.extension().is_some_and(|it| it == "md"))
+        .chain(list(&host::workspace_root().join("docs")));
+    paths
+        .filter(|path| path.extension().is_some_and(|extension| extension == "md"))
         .collect()
 }
 
-/// Text may name a command without its arguments.
-fn is_mistake(kind: ErrorKind, whole: bool) -> bool {
+/// Returns whether a parse error means that the documentation is wrong. An incomplete command may
+/// omit arguments, but must not use unknown ones.
+fn is_documentation_error(kind: ErrorKind, is_complete: bool) -> bool {
     match kind {
         ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand => true,
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => false,
-        _ => whole,
+        _ => is_complete,
     }
 }
 
-/// The commands of a page: lines of blocks, and code within text.
-fn lines(page: &str) -> Vec<Line> {
-    let mut lines = Vec::new();
+/// Returns the commands in a page's code blocks and inline code.
+fn extract_commands(page: &str) -> Vec<DocumentedCommand> {
+    let mut commands = Vec::new();
     for (index, block) in page.split("```").enumerate() {
         let in_block = index % 2 == 1;
         let block = block.replace("\\\n", " ");
-        let codes: Vec<&str> = match in_block {
+        let snippets: Vec<&str> = match in_block {
             true => block.lines().collect(),
             false => block.split('`').skip(1).step_by(2).collect(),
         };
-        lines.extend(codes.into_iter().filter_map(|code| line(code, in_block)));
+        commands.extend(
+            snippets
+                .into_iter()
+                .filter_map(|code| parse_command(code, in_block)),
+        );
     }
-    lines
+    commands
 }
 
-/// The words of one command, if it is ours, without prompt, comment and what follows it.
-fn line(code: &str, in_block: bool) -> Option<Line> {
+/// Parses a `naru` or `cargo xtask` command, dropping the prompt, a trailing comment, and any pipe,
+/// redirection or further command. Returns `None` for other programs.
+fn parse_command(code: &str, in_block: bool) -> Option<DocumentedCommand> {
     let mut code = code.trim();
     for prefix in ["# ", "$ ", "sudo "] {
         code = code.strip_prefix(prefix).unwrap_or(code);
     }
     if !["naru ", "cargo xtask "]
         .iter()
-        .any(|it| code.starts_with(it))
+        .any(|program| code.starts_with(program))
     {
         return None;
     }
-    // Blocks explain commands at their right.
-    let ends = ["   ", "  # ", " | ", " > ", " < ", " && ", " || ", ";"];
-    let ends = ends.iter().filter_map(|it| code.find(it));
+    // In code blocks, an explanation may follow the command after several spaces.
+    let terminators = ["   ", "  # ", " | ", " > ", " < ", " && ", " || ", ";"];
+    let ends = terminators
+        .iter()
+        .filter_map(|terminator| code.find(terminator));
     let code = &code[..ends.min().unwrap_or(code.len())];
     let words = code
         .split_whitespace()
-        .map(|it| it.trim_matches(['\'', '"']));
-    let (blanks, words): (Vec<&str>, Vec<&str>) = words.partition(|it| is_blank(it));
-    Some(Line {
+        .map(|word| word.trim_matches(['\'', '"']));
+    let (placeholders, words): (Vec<&str>, Vec<&str>) =
+        words.partition(|word| is_placeholder(word));
+    Some(DocumentedCommand {
         words: words.into_iter().map(ToOwned::to_owned).collect(),
-        whole: in_block && blanks.is_empty(),
+        is_complete: in_block && placeholders.is_empty(),
     })
 }
 
-/// Whether the reader is to write something else: `…`, `FILE`, `IP:PORT`.
-fn is_blank(word: &str) -> bool {
+/// Returns whether a word is a placeholder for the reader to fill in, such as `…`, `FILE` or
+/// `IP:PORT`.
+fn is_placeholder(word: &str) -> bool {
     let last = word.rsplit(['=', '/', ':']).next().unwrap_or_default();
-    word == "…" || last.len() > 1 && last.chars().all(|it| it.is_ascii_uppercase())
+    word == "…" || last.len() > 1 && last.chars().all(|character| character.is_ascii_uppercase())
 }

@@ -1,7 +1,7 @@
-//! Tables in `docs/` that come from the code: commands, annotations and metrics.
+//! Generates the reference tables in `docs/` from the code: commands, annotations and metrics.
 //!
-//! `cargo xtask docs` runs this test with NARU_DOCS=write. Otherwise it fails if a table is out of
-//! date.
+//! `cargo xtask docs` runs this test with `NARU_DOCS=write` to update the tables. Without that
+//! variable, the test fails if a table is out of date.
 
 use std::{collections::BTreeMap, env, fs};
 
@@ -9,8 +9,8 @@ use clap::{Arg, Command, CommandFactory};
 use lb_source::kubernetes::ANNOTATIONS;
 use naru::{
     cli::Cli,
-    control::{Reply, Request, server::Call},
-    observe::metrics::{self, AgentPage, ControllerPage},
+    control::{Reply, Request, server::PendingRequest},
+    observe::metrics::{self, AgentMetrics, ControllerMetrics},
 };
 use serde_json::{from_value, json};
 use tokio::sync::mpsc;
@@ -18,18 +18,18 @@ use tokio::sync::mpsc;
 use crate::host;
 
 #[tokio::test]
-async fn tables_in_the_docs_are_those_of_the_code() {
-    let docs = host::root().join("docs");
-    let writes = env::var_os("NARU_DOCS").is_some_and(|it| it == "write");
+async fn command_annotation_and_metric_tables_in_the_docs_match_the_code() {
+    let docs = host::workspace_root().join("docs");
+    let should_write = env::var_os("NARU_DOCS").is_some_and(|value| value == "write");
     for (page, name, table) in [
-        ("commands.md", "commands", commands()),
-        ("kubernetes.md", "annotations", annotations()),
-        ("monitoring.md", "metrics", metrics().await),
+        ("commands.md", "commands", render_command_reference()),
+        ("kubernetes.md", "annotations", render_annotation_table()),
+        ("monitoring.md", "metrics", render_metric_table().await),
     ] {
         let path = docs.join(page);
         let old = fs::read_to_string(&path).expect(page);
-        let new = with_table(&old, name, &table);
-        if writes {
+        let new = replace_marked_section(&old, name, &table);
+        if should_write {
             fs::write(&path, new).expect(page);
         } else {
             assert!(
@@ -40,17 +40,22 @@ async fn tables_in_the_docs_are_those_of_the_code() {
     }
 }
 
-/// The page with this text between the markers of that name.
-fn with_table(page: &str, name: &str, text: &str) -> String {
+/// Returns `page` with `text` in place of the content between the markers `<!-- name -->` and
+/// `<!-- /name -->`.
+fn replace_marked_section(page: &str, name: &str, text: &str) -> String {
     let (begin, end) = (format!("<!-- {name} -->\n"), format!("<!-- /{name} -->"));
-    let (head, rest) = page.split_once(&begin).expect("the first marker");
-    let (_, tail) = rest.split_once(&end).expect("the last marker");
+    let (head, rest) = page
+        .split_once(&begin)
+        .expect("the page has the opening marker");
+    let (_, tail) = rest
+        .split_once(&end)
+        .expect("the page has the closing marker");
     format!("{head}{begin}{text}{end}{tail}")
 }
 
-/// Rows below a head of two columns; a bar in the text separates no columns.
-fn table(head: [&str; 2], rows: impl IntoIterator<Item = [String; 2]>) -> String {
-    let mut table = format!("| {} | {} |\n|---|---|\n", head[0], head[1]);
+/// Renders a two-column Markdown table, and escapes `|` in the cells.
+fn render_table(header: [&str; 2], rows: impl IntoIterator<Item = [String; 2]>) -> String {
+    let mut table = format!("| {} | {} |\n|---|---|\n", header[0], header[1]);
     for row in rows {
         let [first, second] = row.map(|cell| cell.replace('|', "\\|").replace('\n', " "));
         table += &format!("| {first} | {second} |\n");
@@ -58,56 +63,66 @@ fn table(head: [&str; 2], rows: impl IntoIterator<Item = [String; 2]>) -> String
     table
 }
 
-fn annotations() -> String {
+fn render_annotation_table() -> String {
     let rows = ANNOTATIONS.map(|(name, meaning)| [format!("`{name}`"), meaning.to_owned()]);
-    table(["annotation", "meaning"], rows)
+    render_table(["annotation", "meaning"], rows)
 }
 
-fn commands() -> String {
+fn render_command_reference() -> String {
     let mut naru = Cli::command().disable_help_subcommand(true);
     naru.build();
-    let shown = || naru.get_subcommands().filter(|it| !it.is_hide_set());
-    let rows = shown().map(|it| {
-        let name = it.get_name();
-        [format!("[`naru {name}`](#naru-{name})"), about(it)]
+    let visible_commands = || {
+        naru.get_subcommands()
+            .filter(|command| !command.is_hide_set())
+    };
+    let rows = visible_commands().map(|command| {
+        let name = command.get_name();
+        [
+            format!("[`naru {name}`](#naru-{name})"),
+            command_summary(command),
+        ]
     });
-    let mut text = table(["command", "what it does"], rows);
+    let mut text = render_table(["command", "what it does"], rows);
     text += "\nEvery command accepts these options:\n\n";
-    let global = naru.get_arguments().filter(|it| it.is_global_set());
-    text += &table(["option", "meaning"], global.map(row));
-    text += &notes(&naru);
-    for command in shown() {
-        text += &format!("\n## naru {}\n\n{}.\n", command.get_name(), about(command));
-        let own = command.get_arguments();
-        let own =
-            own.filter(|it| !it.is_global_set() && !it.is_hide_set() && it.get_id() != "help");
-        let rows: Vec<_> = own.map(row).collect();
+    let global = naru.get_arguments().filter(|arg| arg.is_global_set());
+    text += &render_table(["option", "meaning"], global.map(argument_row));
+    text += &render_after_help(&naru);
+    for command in visible_commands() {
+        text += &format!(
+            "\n## naru {}\n\n{}.\n",
+            command.get_name(),
+            command_summary(command)
+        );
+        let arguments = command.get_arguments();
+        let arguments = arguments
+            .filter(|arg| !arg.is_global_set() && !arg.is_hide_set() && arg.get_id() != "help");
+        let rows: Vec<_> = arguments.map(argument_row).collect();
         if !rows.is_empty() {
-            text += &format!("\n{}", table(["argument", "meaning"], rows));
+            text += &format!("\n{}", render_table(["argument", "meaning"], rows));
         }
-        text += &notes(command);
+        text += &render_after_help(command);
     }
     text
 }
 
-fn about(command: &Command) -> String {
+fn command_summary(command: &Command) -> String {
     command
         .get_about()
         .map_or_else(String::new, ToString::to_string)
 }
 
-/// Notes and examples keep their lines.
-fn notes(command: &Command) -> String {
-    let notes = command.get_after_help();
-    notes.map_or_else(String::new, |it| format!("\n```text\n{it}\n```\n"))
+/// Renders a command's `after_help` text as a code block, which preserves its line breaks.
+fn render_after_help(command: &Command) -> String {
+    let after_help = command.get_after_help();
+    after_help.map_or_else(String::new, |text| format!("\n```text\n{text}\n```\n"))
 }
 
-fn row(arg: &Arg) -> [String; 2] {
+fn argument_row(arg: &Arg) -> [String; 2] {
     let names = arg.get_value_names().unwrap_or_default();
     let takes_value = arg.get_action().takes_values();
     let value = names.first().filter(|_| takes_value);
     let value = value.map_or_else(String::new, ToString::to_string);
-    let short = arg.get_short().map(|it| format!("-{it}, "));
+    let short = arg.get_short().map(|letter| format!("-{letter}, "));
     let name = match arg.get_long() {
         Some(long) => format!("{}--{long} {value}", short.unwrap_or_default()),
         None => value,
@@ -116,7 +131,7 @@ fn row(arg: &Arg) -> [String; 2] {
     let defaults = arg
         .get_default_values()
         .iter()
-        .map(|it| it.to_string_lossy());
+        .map(|default| default.to_string_lossy());
     let defaults: Vec<_> = defaults.collect();
     if takes_value && !defaults.is_empty() {
         meaning += &format!(" [default: {}]", defaults.join(" "));
@@ -129,67 +144,71 @@ fn row(arg: &Arg) -> [String; 2] {
     [format!("`{}`", name.trim_end()), meaning]
 }
 
-/// The metrics of an agent and a controller that have something of everything.
-async fn metrics() -> String {
-    let (calls, asked) = mpsc::channel(1);
-    tokio::spawn(answer(asked));
-    let agent = AgentPage::ask(calls, true, metrics::durations()).await;
-    let controller = ControllerPage {
-        leads: true,
-        ..ControllerPage::default()
+/// Renders the table of metrics, from a fake agent and a controller whose state makes every metric
+/// appear.
+async fn render_metric_table() -> String {
+    let (calls, requests) = mpsc::channel(1);
+    tokio::spawn(run_fake_agent(requests));
+    let agent = AgentMetrics::collect(calls, true, metrics::new_reconcile_histogram()).await;
+    let controller = ControllerMetrics {
+        is_leader: true,
+        ..ControllerMetrics::default()
     };
     let pages = [
         (
             "agent",
-            metrics::write(agent.expect("a page")).expect("text"),
+            metrics::encode_metrics(agent.expect("the fake agent replies")).expect("text"),
         ),
-        ("controller", metrics::write(controller).expect("text")),
+        (
+            "controller",
+            metrics::encode_metrics(controller).expect("text"),
+        ),
     ];
-    let mut all: Vec<Metric> = Vec::new();
-    for (of, text) in &pages {
-        for metric in read(text) {
-            match all.iter_mut().find(|it| it.name == metric.name) {
-                Some(known) => known.of.push(of),
-                None => all.push(Metric {
-                    of: vec![of],
+    let mut merged: Vec<MetricDescription> = Vec::new();
+    for (component, text) in &pages {
+        for metric in parse_openmetrics(text) {
+            match merged.iter_mut().find(|known| known.name == metric.name) {
+                Some(known) => known.exported_by.push(component),
+                None => merged.push(MetricDescription {
+                    exported_by: vec![component],
                     ..metric
                 }),
             }
         }
     }
-    let rows = all.into_iter().map(|it| {
-        let labels = match it.labels.as_slice() {
+    let rows = merged.into_iter().map(|metric| {
+        let labels = match metric.labels.as_slice() {
             [] => String::new(),
             labels => format!(" `{{{}}}`", labels.join(", ")),
         };
-        let of = it.of.join(", ");
+        let components = metric.exported_by.join(", ");
         [
-            format!("`{}`{labels}", it.name),
-            format!("{} ({of})", it.help),
+            format!("`{}`{labels}", metric.name),
+            format!("{} ({components})", metric.help),
         ]
     });
-    table(["metric", "meaning"], rows)
+    render_table(["metric", "meaning"], rows)
 }
 
 #[derive(Default)]
-struct Metric {
+struct MetricDescription {
     name: String,
     help: String,
     labels: Vec<String>,
-    of: Vec<&'static str>,
+    exported_by: Vec<&'static str>,
 }
 
-/// Reads OpenMetrics' text.
-fn read(text: &str) -> Vec<Metric> {
-    let mut metrics: Vec<Metric> = Vec::new();
+/// Parses the name, help text and label names of each metric in an OpenMetrics text exposition.
+fn parse_openmetrics(text: &str) -> Vec<MetricDescription> {
+    let mut metrics: Vec<MetricDescription> = Vec::new();
     let mut labels: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for line in text.lines() {
         let words: Vec<&str> = line.splitn(4, ' ').collect();
         match words.as_slice() {
-            ["#", "HELP", name, help] => metrics.push(Metric {
+            ["#", "HELP", name, help] => metrics.push(MetricDescription {
                 name: (*name).to_owned(),
                 help: help.trim_end_matches('.').to_owned(),
-                ..Metric::default()
+                ..MetricDescription::default()
             }),
             ["#", "TYPE", _, "counter"] => {
                 if let Some(metric) = metrics.last_mut() {
@@ -203,7 +222,7 @@ fn read(text: &str) -> Vec<Metric> {
                 };
                 let names = rest
                     .split("=\"")
-                    .filter_map(|it| it.rsplit([',', '"', '{']).next());
+                    .filter_map(|part| part.rsplit([',', '"', '{']).next());
                 let names: Vec<_> = names.map(ToOwned::to_owned).collect();
                 labels.insert(name.to_owned(), names[..names.len() - 1].to_vec());
             }
@@ -215,16 +234,16 @@ fn read(text: &str) -> Vec<Metric> {
     metrics
 }
 
-/// Answers like an agent with one service.
-async fn answer(mut asked: mpsc::Receiver<Call>) {
+/// Replies to control requests like an agent with one service.
+async fn run_fake_agent(mut requests: mpsc::Receiver<PendingRequest>) {
     let traffic =
         json!({"packets_in": 1, "bytes_in": 1, "packets_out": 1, "bytes_out": 1, "flows": 1});
-    let with_traffic = |mut it: serde_json::Value| {
-        let all = it.as_object_mut().expect("an object");
-        all.extend(traffic.as_object().expect("an object").clone());
-        it
+    let with_traffic = |mut value: serde_json::Value| {
+        let fields = value.as_object_mut().expect("an object");
+        fields.extend(traffic.as_object().expect("an object").clone());
+        value
     };
-    while let Some((request, reply)) = asked.recv().await {
+    while let Some((request, reply)) = requests.recv().await {
         let answer = match request {
             Request::Status => Reply::Status(from_value(json!({
                 "version": "", "pid": 1, "uptime": 1, "node": "nuc01", "abi": 1, "pin_dir": "/",

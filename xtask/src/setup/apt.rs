@@ -1,53 +1,55 @@
-//! Debian's and Ubuntu's packages.
+//! Installs Debian and Ubuntu packages with apt.
 
 use std::{process::Command, sync::Once};
 
-use super::progress::attempt;
+use super::progress::run_and_print_error;
 use crate::host::{self, Privilege};
 
-/// Whether packages come from apt here.
-pub(super) fn present() -> bool {
-    host::find("apt-get").is_some()
+/// Returns whether this machine has `apt-get`.
+pub(super) fn is_available() -> bool {
+    host::find_executable("apt-get").is_some()
 }
 
-/// Whether packages may be installed from here.
-pub(super) fn usable() -> bool {
-    present() && host::privilege() != Privilege::None
+/// Returns whether this machine has `apt-get` and this process has the privileges to use it.
+pub(super) fn can_install() -> bool {
+    is_available() && host::detect_privilege() != Privilege::None
 }
 
-/// Whether apt knows all of these packages.
-pub(super) fn knows(packages: &[&str]) -> bool {
-    fetch_lists();
+/// Returns whether apt's package lists contain all of `packages`.
+pub(super) fn has_packages(packages: &[&str]) -> bool {
+    update_lists_once();
     let show = ["show", "--no-all-versions"];
-    host::output("apt-cache", &[&show, packages].concat()).is_some()
+    host::capture_stdout("apt-cache", &[&show, packages].concat()).is_some()
 }
 
-/// Installs packages; what goes wrong is shown.
-pub(super) fn install(packages: &[&str]) {
-    fetch_lists();
-    attempt("packages", &mut installation(packages));
+/// Installs packages. A failure is printed, not returned.
+pub(super) fn install_packages(packages: &[&str]) {
+    update_lists_once();
+    run_and_print_error("packages", &mut install_command(packages));
 }
 
-fn fetch_lists() {
+fn update_lists_once() {
     static FETCHED: Once = Once::new();
     FETCHED.call_once(|| {
-        attempt("package lists", &mut update());
+        run_and_print_error("package lists", &mut update_command());
     });
 }
 
-pub(super) fn update() -> Command {
+pub(super) fn update_command() -> Command {
     apt_get(&["update"])
 }
 
-/// Only what is asked for: recommended packages would bring daemons and manuals.
-pub(super) fn installation(packages: &[&str]) -> Command {
+/// Returns the command that installs `packages`. Omits recommended packages, which would pull in
+/// daemons and manuals.
+pub(super) fn install_command(packages: &[&str]) -> Command {
     let install = ["install", "--yes", "--no-install-recommends"];
     apt_get(&[&install, packages].concat())
 }
 
-/// In English, as what a held lock is known by is its message.
+/// Returns an `apt-get` command that runs as root. Forces the C locale, because a held lock is
+/// detected by its English error message.
 fn apt_get(args: &[&str]) -> Command {
-    let mut command = host::by_root("env");
+    let mut command = host::root_command("env");
     command
         .args(["LC_ALL=C", "DEBIAN_FRONTEND=noninteractive", "apt-get"])
         .args(args);

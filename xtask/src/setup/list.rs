@@ -1,79 +1,81 @@
-//! The items of the set-up.
+//! The list of all prerequisites that the set-up can detect and install.
 
 use std::{env, fs, sync::LazyLock};
 
 use super::{
     ebpf::{
-        bpf_linker, ebpf_clippy, ebpf_compiler, get_bpf_linker, get_ebpf_clippy, get_ebpf_compiler,
+        bpf_linker_install_plan, detect_bpf_linker, detect_ebpf_clippy, detect_ebpf_compiler,
+        ebpf_clippy_install_plan, ebpf_compiler_install_plan,
     },
     go,
-    prerequisite::{Item, Need, Remedy, Way},
+    prerequisite::{InstallPlan, Prerequisite, Provider, Task},
 };
 use crate::{
     arch::Arch,
-    host::{self, version},
+    host::{self, program_version},
 };
 
-/// Names a directory with the programs of a control plane, as for `envtest` of Kubernetes'
-/// controller-runtime.
-pub(crate) const ASSETS: &str = "KUBEBUILDER_ASSETS";
+/// The environment variable that names a directory of control plane binaries, as in
+/// controller-runtime's `envtest`.
+pub(crate) const ASSETS_ENV_VAR: &str = "KUBEBUILDER_ASSETS";
 
-const BPFFS: &str = "/sys/fs/bpf";
+const BPFFS_PATH: &str = "/sys/fs/bpf";
 
-/// Everything that any of the other commands needs.
-pub(super) static ITEMS: LazyLock<Vec<Item>> = LazyLock::new(|| {
-    let programs = PROGRAMS.iter().flat_map(|(needs, lines)| {
+/// All prerequisites of all xtask commands.
+pub(super) static PREREQUISITES: LazyLock<Vec<Prerequisite>> = LazyLock::new(|| {
+    let programs = REQUIRED_PROGRAMS.iter().flat_map(|(tasks, lines)| {
         let lines = lines.lines();
-        lines.filter_map(|line| program(needs, line))
+        lines.filter_map(|line| parse_program_line(tasks, line))
     });
-    programs.chain(OTHERS).collect()
+    programs.chain(OTHER_PREREQUISITES).collect()
 });
 
-/// Programs by who needs them: the name, what brings it, and what it is there to do.
-const PROGRAMS: [(&[Need], &str); 16] = [
+/// The required programs, grouped by the tasks that need them. Each line holds the program's name,
+/// the packages that provide it, and its purpose.
+const REQUIRED_PROGRAMS: [(&[Task], &str); 16] = [
     (
-        &[Need::Build],
+        &[Task::Build],
         "cc                  gcc,libc6-dev      build what the agent links to
          pkg-config          pkg-config         build what the agent links to",
     ),
     (
-        &[Need::Lab, Need::Kernel],
-        "ip                  iproute2           make the lab's network
+        &[Task::Lab, Task::Kernel],
+        "ip                  iproute2           create the lab's network
          bird                bird2              learn routes from the lab's nodes",
     ),
     (
-        &[Need::Lab],
+        &[Task::Lab],
         "ethtool             ethtool            set the offloads of the lab's devices
-         nft                 nftables           put rules of a CNI on the lab's nodes
-         iptables            iptables           put rules of a CNI on the lab's nodes
-         conntrack           conntrack          look at what the kernel tracks in the lab
-         tcpdump             tcpdump            see that a client meets the virtual IP alone
+         nft                 nftables           install CNI-like rules on the lab's nodes
+         iptables            iptables           install CNI-like rules on the lab's nodes
+         conntrack           conntrack          inspect conntrack entries in the lab
+         tcpdump             tcpdump            check that a client sees only the virtual IP
          dnsmasq             dnsmasq-base       serve UDP from the lab's pods
-         dig                 bind9-dnsutils     ask the lab's pods over UDP
-         wrk                 wrk                load the lab's services
-         ab                  apache2-utils      load the lab's services
-         curl                curl               ask the lab's pods over TCP
-         arping              iputils-arping     see who answers for a virtual IP
-         ping                iputils-ping       see that the lab's network is whole
+         dig                 bind9-dnsutils     query the lab's pods over UDP
+         wrk                 wrk                generate load on the lab's services
+         ab                  apache2-utils      generate load on the lab's services
+         curl                curl               query the lab's pods over TCP
+         arping              iputils-arping     check which node answers ARP for a virtual IP
+         ping                iputils-ping       check connectivity in the lab's network
          vtysh               frr                learn routes from the lab's nodes
          gobgp               gobgpd             learn routes from the lab's nodes
          nsenter             util-linux         run commands on the lab's nodes",
     ),
     (
-        &[Need::Lint],
+        &[Task::Lint],
         "cargo-deny          cargo-deny@0.20.2  check licences, sources and advisories",
     ),
     (
-        &[Need::Fuzz],
+        &[Task::Fuzz],
         "c++                 g++                build what the fuzz targets link to
          cargo-fuzz          cargo-fuzz@0.13.2  run the fuzz targets",
     ),
     (
-        &[Need::Kernel],
+        &[Task::Kernel],
         "qemu-system-aarch64 qemu-system-arm    run kernels for arm64",
     ),
     (
-        &[Need::Linux],
+        &[Task::Linux],
         "make                make               build a kernel with pages of 64 KiB
          flex                flex               build a kernel with pages of 64 KiB
          bison               bison              build a kernel with pages of 64 KiB
@@ -81,82 +83,82 @@ const PROGRAMS: [(&[Need], &str); 16] = [
          xz                  xz-utils           build a kernel with pages of 64 KiB",
     ),
     (
-        GUESTS,
+        QEMU_TASKS,
         "qemu-system-x86_64  qemu-system-x86    run virtual machines
          depmod              kmod               find the modules that the kernels need",
     ),
     (
-        &[Need::Kernel, Need::Vm, Need::ControlPlane],
-        "busybox             busybox-static     bring kernels up, and shells into containers",
+        &[Task::Kernel, Task::Vm, Task::ControlPlane],
+        "busybox             busybox-static     boot guests, and provide a shell in containers",
     ),
     (
-        &[Need::Package],
+        &[Task::Package],
         "dpkg-shlibdeps      dpkg-dev           find which packages the agent needs
          cargo-deb           cargo-deb@3.8.0    build the Debian package",
     ),
     (
-        &[Need::Image],
+        &[Task::Image],
         "musl-gcc            musl-tools         link a static binary
          buildah             buildah            build the container image",
     ),
     (
-        &[Need::Vm],
+        &[Task::Vm],
         "mmdebstrap          mmdebstrap         build the disk of the testbed's machines
          genext2fs           genext2fs          build the disk of the testbed's machines
-         resize2fs           e2fsprogs          give the disk of the testbed's machines room
+         resize2fs           e2fsprogs          enlarge the disk of the testbed's machines
          newuidmap           uidmap             build that disk without being root
          vagrant             vagrant            check the Vagrantfile
          shellcheck          shellcheck         check the scripts of the testbed",
     ),
     (
-        &[Need::ControlPlane],
+        &[Task::ControlPlane],
         "containerd          containerd         run containers on a cluster's nodes
          runc                runc               run containers on a cluster's nodes
          ipset               ipset              enforce NetworkPolicies on a cluster's nodes
-         nc.openbsd          netcat-openbsd     ask ports from containers
+         nc.openbsd          netcat-openbsd     connect to ports from containers
          wget                wget               fetch pages from containers
          prometheus          prometheus         read metrics, and check the rules
-         psql                postgresql         keep sessions of a database behind a balancer
-         hey                 hey                load a cluster's services
-         openssl             openssl            make certificates for Ingress objects",
+         psql                postgresql         test database sessions through a load balancer
+         hey                 hey                generate load on a cluster's services
+         openssl             openssl            create certificates for Ingress objects",
     ),
     (
-        &[Need::Browser],
-        "chromium            chromium           look at the status page
-         chromedriver        chromium-driver    look at the status page",
+        &[Task::Browser],
+        "chromium            chromium           test the status page
+         chromedriver        chromium-driver    test the status page",
     ),
     (
-        &[Need::Bench, Need::ControlPlane],
+        &[Task::Bench, Task::ControlPlane],
         "nginx               nginx              serve HTTP from pods",
     ),
     (
-        &[Need::Bench],
-        "haproxy             haproxy            measure beside another balancer",
+        &[Task::Bench],
+        "haproxy             haproxy            benchmark against another load balancer",
     ),
 ];
 
-/// Both run kernels of Debian in virtual machines.
-const GUESTS: &[Need] = &[Need::Kernel, Need::Vm];
+/// The tasks that boot Debian kernels in virtual machines.
+const QEMU_TASKS: &[Task] = &[Task::Kernel, Task::Vm];
 
-/// What is no program, or comes by other ways.
-const OTHERS: [Item; 14] = [
-    Item {
+/// The prerequisites that are not plain programs, or that need custom detection or installation.
+const OTHER_PREREQUISITES: [Prerequisite; 14] = [
+    Prerequisite {
         name: "eBPF compiler",
-        purpose: "build the kernel part",
-        needs: &[Need::Build],
-        way: Way::Calls(ebpf_compiler, get_ebpf_compiler),
+        purpose: "build the eBPF program",
+        needed_by: &[Task::Build],
+        provider: Provider::Custom(detect_ebpf_compiler, ebpf_compiler_install_plan),
     },
-    Item {
+    Prerequisite {
         name: "bpf-linker",
-        purpose: "link the kernel part",
-        needs: &[Need::Build],
-        way: Way::Calls(bpf_linker, get_bpf_linker),
+        purpose: "link the eBPF program",
+        needed_by: &[Task::Build],
+        provider: Provider::Custom(detect_bpf_linker, bpf_linker_install_plan),
     },
-    Item {
+    Prerequisite {
         name: "libfaketime",
-        purpose: "let the clock of a lab's node jump",
-        needs: &[Need::Lab],
-        way: Way::Packages(
+        purpose: "simulate clock jumps on a lab node",
+        needed_by: &[Task::Lab],
+        provider: Provider::Packages(
             match Arch::HOST {
                 Arch::Amd64 => "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1",
                 Arch::Arm64 => "/usr/lib/aarch64-linux-gnu/faketime/libfaketime.so.1",
@@ -164,130 +166,133 @@ const OTHERS: [Item; 14] = [
             "libfaketime",
         ),
     },
-    Item {
+    Prerequisite {
         name: "BPF file system",
         purpose: "keep programs and maps while the agent restarts",
-        needs: &[Need::Lab],
-        way: Way::Calls(bpffs, mount_bpffs),
+        needed_by: &[Task::Lab],
+        provider: Provider::Custom(detect_bpffs_mount, bpffs_mount_plan),
     },
-    Item {
+    Prerequisite {
         name: "rustfmt",
         purpose: "check the format",
-        needs: &[Need::Style],
-        way: Way::Calls(
-            || version("cargo", &["fmt", "--version"]),
-            || Remedy::rustup(&["component", "add", "rustfmt"]),
+        needed_by: &[Task::Style],
+        provider: Provider::Custom(
+            || program_version("cargo", &["fmt", "--version"]),
+            || InstallPlan::from_rustup_args(&["component", "add", "rustfmt"]),
         ),
     },
-    Item {
+    Prerequisite {
         name: "clippy",
-        purpose: "lint the host part",
-        needs: &[Need::Style],
-        way: Way::Calls(
-            || version("cargo", &["clippy", "--version"]),
-            || Remedy::rustup(&["component", "add", "clippy"]),
+        purpose: "lint the userspace code",
+        needed_by: &[Task::Style],
+        provider: Provider::Custom(
+            || program_version("cargo", &["clippy", "--version"]),
+            || InstallPlan::from_rustup_args(&["component", "add", "clippy"]),
         ),
     },
-    Item {
+    Prerequisite {
         name: "eBPF clippy",
-        purpose: "lint the kernel part",
-        needs: &[Need::Lint],
-        way: Way::Calls(ebpf_clippy, get_ebpf_clippy),
+        purpose: "lint the eBPF program",
+        needed_by: &[Task::Lint],
+        provider: Provider::Custom(detect_ebpf_clippy, ebpf_clippy_install_plan),
     },
-    Item {
+    Prerequisite {
         name: "Go",
-        purpose: "build a control plane out of Kubernetes' modules",
-        needs: &[Need::ControlPlane],
-        way: Way::Calls(
-            || match go::find() {
-                Some(go) => version(go.to_str()?, &["version"]),
-                None => env::var(ASSETS).ok(),
+        purpose: "build a control plane from Kubernetes' modules",
+        needed_by: &[Task::ControlPlane],
+        provider: Provider::Custom(
+            || match go::find_binary() {
+                Some(go) => program_version(go.to_str()?, &["version"]),
+                None => env::var(ASSETS_ENV_VAR).ok(),
             },
-            go::get,
+            go::install_plan,
         ),
     },
-    Item {
+    Prerequisite {
         name: "Debian's keys",
-        purpose: "trust the kernels that are downloaded",
-        needs: GUESTS,
-        way: Way::Packages(
+        purpose: "verify the downloaded kernels",
+        needed_by: QEMU_TASKS,
+        provider: Provider::Packages(
             "/usr/share/keyrings/debian-archive-keyring.gpg",
             "debian-archive-keyring",
         ),
     },
-    Item {
+    Prerequisite {
         name: "Rust for musl",
         purpose: "build a static binary",
-        needs: &[Need::Image],
-        way: Way::Calls(
-            || rust_for(Arch::HOST),
-            || Remedy::rustup(&["target", "add", Arch::HOST.target()]),
+        needed_by: &[Task::Image],
+        provider: Provider::Custom(
+            || detect_rust_target(Arch::HOST),
+            || InstallPlan::from_rustup_args(&["target", "add", Arch::HOST.musl_target()]),
         ),
     },
-    Item {
+    Prerequisite {
         name: "cross Rust",
         purpose: "build for the other architecture",
-        needs: &[Need::Cross, Need::Kernel],
-        way: Way::Calls(
-            || rust_for(Arch::OTHER),
-            || Remedy::rustup(&["target", "add", Arch::OTHER.target()]),
+        needed_by: &[Task::Cross, Task::Kernel],
+        provider: Provider::Custom(
+            || detect_rust_target(Arch::CROSS),
+            || InstallPlan::from_rustup_args(&["target", "add", Arch::CROSS.musl_target()]),
         ),
     },
-    Item {
+    Prerequisite {
         name: "cross gcc",
         purpose: "build the agent's TLS for the other architecture",
-        needs: &[Need::Cross],
-        way: Way::Packages(Arch::OTHER.compiler().0, Arch::OTHER.compiler().1),
+        needed_by: &[Task::Cross],
+        provider: Provider::Packages(
+            Arch::CROSS.c_cross_compiler().0,
+            Arch::CROSS.c_cross_compiler().1,
+        ),
     },
-    Item {
+    Prerequisite {
         name: "CNI plugins",
         purpose: "connect containers to a node's network",
-        needs: &[Need::ControlPlane],
-        way: Way::Packages("/usr/lib/cni/bridge", "containernetworking-plugins"),
+        needed_by: &[Task::ControlPlane],
+        provider: Provider::Packages("/usr/lib/cni/bridge", "containernetworking-plugins"),
     },
-    Item {
+    Prerequisite {
         name: "nginx' stream module",
         purpose: "pass plain TCP through an ingress controller",
-        needs: &[Need::ControlPlane],
-        way: Way::Packages(
+        needed_by: &[Task::ControlPlane],
+        provider: Provider::Packages(
             "/usr/lib/nginx/modules/ngx_stream_module.so",
             "libnginx-mod-stream",
         ),
     },
 ];
 
-fn program(needs: &'static [Need], line: &'static str) -> Option<Item> {
+fn parse_program_line(tasks: &'static [Task], line: &'static str) -> Option<Prerequisite> {
     let (name, rest) = line.trim().split_once(' ')?;
-    let (source, purpose) = rest.trim_start().split_once(' ')?;
-    Some(Item {
+    let (packages, purpose) = rest.trim_start().split_once(' ')?;
+    Some(Prerequisite {
         name,
         purpose: purpose.trim_start(),
-        needs,
-        way: Way::Packages(name, source),
+        needed_by: tasks,
+        provider: Provider::Packages(name, packages),
     })
 }
 
-fn rust_for(arch: Arch) -> Option<String> {
-    let installed = host::output("rustup", &["target", "list", "--installed"])?;
+fn detect_rust_target(arch: Arch) -> Option<String> {
+    let installed = host::capture_stdout("rustup", &["target", "list", "--installed"])?;
     installed
         .lines()
-        .find(|it| *it == arch.target())
+        .find(|target| *target == arch.musl_target())
         .map(Into::into)
 }
 
-fn bpffs() -> Option<String> {
+fn detect_bpffs_mount() -> Option<String> {
     let mounts = fs::read_to_string("/proc/mounts").ok()?;
     let mut mounts = mounts.lines().map(|line| line.split(' ').skip(1).take(2));
-    let is_mounted = mounts.any(|it| it.eq([BPFFS, "bpf"]));
-    is_mounted.then(|| format!("mounted at {BPFFS}"))
+    let is_mounted = mounts.any(|fields| fields.eq([BPFFS_PATH, "bpf"]));
+    is_mounted.then(|| format!("mounted at {BPFFS_PATH}"))
 }
 
-fn mount_bpffs() -> Remedy {
-    let mut mount = host::by_root("mount");
-    mount.args(["-t", "bpf", "bpf", BPFFS]);
-    Remedy {
-        steps: vec![mount],
-        ..Remedy::default()
+fn bpffs_mount_plan() -> InstallPlan {
+    let mut mount = host::root_command("mount");
+    mount.args(["-t", "bpf", "bpf", BPFFS_PATH]);
+    InstallPlan {
+        commands: vec![mount],
+        ..InstallPlan::default()
     }
 }
 
@@ -298,14 +303,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_need_has_items_and_every_item_a_name_of_its_own() {
-        for need in Need::value_variants() {
-            assert!(ITEMS.iter().any(|item| item.serves(&[*need])), "{need:?}");
+    fn every_task_has_a_prerequisite_and_prerequisite_names_are_unique() {
+        for task in Task::value_variants() {
+            assert!(
+                PREREQUISITES
+                    .iter()
+                    .any(|prerequisite| prerequisite.is_needed_by(&[*task])),
+                "{task:?}"
+            );
         }
-        let mut names: Vec<_> = ITEMS.iter().map(|item| item.name).collect();
+        let mut names: Vec<_> = PREREQUISITES
+            .iter()
+            .map(|prerequisite| prerequisite.name)
+            .collect();
         names.sort_unstable();
         names.dedup();
-        let programs = PROGRAMS.iter().flat_map(|(_, lines)| lines.lines());
-        assert_eq!(names.len(), programs.count() + OTHERS.len());
+        let programs = REQUIRED_PROGRAMS
+            .iter()
+            .flat_map(|(_, lines)| lines.lines());
+        assert_eq!(names.len(), programs.count() + OTHER_PREREQUISITES.len());
     }
 }

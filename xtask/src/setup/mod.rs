@@ -1,7 +1,8 @@
-//! `cargo xtask setup`: what is needed, whether it is there, and how it comes here.
+//! `cargo xtask setup`: detects and installs the prerequisites for building, running and testing
+//! Naru.
 //!
-//! [`list`] is the data, this module the engine: probe every item, then install what
-//! is missing where that is allowed, and print the commands where it is not.
+//! [`list`] declares the prerequisites. This module checks each of them and installs the missing
+//! ones. If it lacks the privileges to install one, it prints the commands for the user to run.
 
 mod apt;
 mod ebpf;
@@ -15,10 +16,10 @@ use std::{process::ExitCode, time::Instant};
 use anyhow::{Result, bail};
 use clap::ValueEnum;
 
-pub(crate) use list::ASSETS;
-use prerequisite::Item;
-pub(crate) use prerequisite::Need;
-pub(crate) use progress::run as show;
+pub(crate) use list::ASSETS_ENV_VAR;
+use prerequisite::Prerequisite;
+pub(crate) use prerequisite::Task;
+pub(crate) use progress::run_with_progress;
 
 pub(crate) const HELP: &str = "\
 Installs only what is missing, with apt-get, rustup and cargo install. Without the rights to
@@ -27,111 +28,140 @@ Logs are in target/xtask/.
 
 NARU_EBPF_TOOLCHAIN=debian|nightly chooses the compiler for the eBPF programs.";
 
-/// What is not there after all efforts.
-pub(crate) struct Report {
-    unmet: Vec<&'static Item>,
+/// The result of the set-up: the prerequisites that are still missing after the attempt to install
+/// them.
+pub(crate) struct SetupReport {
+    missing: Vec<&'static Prerequisite>,
 }
 
-/// `cargo xtask setup`: everything but a browser, with a line for each item.
-pub(crate) fn all() -> Result<ExitCode> {
-    let mut needs = Need::value_variants().to_vec();
-    // It is large, and the only tier that needs it installs it.
-    needs.retain(|it| *it != Need::Browser);
-    ensure(&needs, true)?.demand(&needs)?;
+/// Runs `cargo xtask setup`: installs every prerequisite except the browser, and prints a line for
+/// each.
+pub(crate) fn install_all() -> Result<ExitCode> {
+    let mut tasks = Task::value_variants().to_vec();
+    // Chromium is large, so it is installed only when the `browser` tier runs.
+    tasks.retain(|task| *task != Task::Browser);
+    check_and_install(&tasks, true)?.require(&tasks)?;
     println!("all set");
     Ok(ExitCode::SUCCESS)
 }
 
-/// Fails unless all is there that these needs ask for, after all efforts.
-pub(crate) fn demand(needs: &[Need]) -> Result<()> {
-    quietly(needs)?.demand(needs)
+/// Installs the missing prerequisites of `tasks`, and fails if any is still missing afterwards.
+pub(crate) fn require(tasks: &[Task]) -> Result<()> {
+    try_install(tasks)?.require(tasks)
 }
 
-/// What these needs ask for, in silence where nothing is missing.
-pub(crate) fn quietly(needs: &[Need]) -> Result<Report> {
-    ensure(needs, false)
+/// Tries to install the missing prerequisites of `tasks`, and reports those that remain missing.
+/// Does not list the prerequisites that are already present.
+pub(crate) fn try_install(tasks: &[Task]) -> Result<SetupReport> {
+    check_and_install(tasks, false)
 }
 
-fn ensure(needs: &[Need], tell_all: bool) -> Result<Report> {
-    // A wrong choice of compiler is no missing item; it must not start an installation.
-    ebpf_toolchain::Kind::chosen()?;
+fn check_and_install(tasks: &[Task], list_present: bool) -> Result<SetupReport> {
+    // An invalid `NARU_EBPF_TOOLCHAIN` must fail here, instead of looking like a missing compiler
+    // and starting an installation.
+    ebpf_toolchain::ToolchainKind::from_env()?;
     let started = Instant::now();
     let mut found = 0;
     let mut missing = Vec::new();
-    for item in list::ITEMS.iter().filter(|item| item.serves(needs)) {
-        match item.found() {
-            None => missing.push(item),
-            Some(what) => {
+    for prerequisite in list::PREREQUISITES
+        .iter()
+        .filter(|prerequisite| prerequisite.is_needed_by(tasks))
+    {
+        match prerequisite.detect() {
+            None => missing.push(prerequisite),
+            Some(description) => {
                 found += 1;
-                if tell_all {
-                    say(item, &what);
+                if list_present {
+                    print_status(prerequisite, &description);
                 }
             }
         }
     }
     if missing.is_empty() {
         let took = started.elapsed().as_secs_f32();
-        println!("set-up: {found} items found, {took:.1} s");
-        return Ok(Report { unmet: missing });
+        println!("set-up: {found} prerequisites found, {took:.1} s");
+        return Ok(SetupReport { missing });
     }
-    println!("set-up: {found} items found, missing: {}", names(&missing));
-    let unmet = install(missing);
-    Ok(Report { unmet })
+    println!(
+        "set-up: {found} prerequisites found, missing: {}",
+        join_names(&missing)
+    );
+    let still_missing = install_missing(missing);
+    Ok(SetupReport {
+        missing: still_missing,
+    })
 }
 
-/// Installs what may be installed and returns the items that are still missing.
-fn install(missing: Vec<&'static Item>) -> Vec<&'static Item> {
-    let remedies = missing.into_iter().map(|item| (item, item.remedy()));
-    let (allowed, mut by_hand): (Vec<_>, Vec<_>) =
-        remedies.partition(|(_, remedy)| remedy.is_allowed());
-    let packages = allowed.iter().flat_map(|(_, remedy)| &remedy.packages);
+/// Installs the prerequisites that this process has the privileges for, prints manual instructions
+/// for the rest, and returns those that are still missing.
+fn install_missing(missing: Vec<&'static Prerequisite>) -> Vec<&'static Prerequisite> {
+    let plans = missing
+        .into_iter()
+        .map(|prerequisite| (prerequisite, prerequisite.install_plan()));
+    let (automatic, mut manual): (Vec<_>, Vec<_>) =
+        plans.partition(|(_, plan)| plan.can_run_automatically());
+    let packages = automatic.iter().flat_map(|(_, plan)| &plan.packages);
     let packages: Vec<_> = packages.copied().collect();
     if !packages.is_empty() {
-        apt::install(&packages);
+        apt::install_packages(&packages);
     }
-    for (item, mut remedy) in allowed {
-        let mut steps = remedy.steps.iter_mut();
-        let worked = steps.all(|step| progress::attempt(item.name, step));
-        match item.found() {
-            Some(what) if worked => say(item, &what),
+    for (prerequisite, mut plan) in automatic {
+        let mut steps = plan.commands.iter_mut();
+        let succeeded = steps.all(|step| progress::run_and_print_error(prerequisite.name, step));
+        match prerequisite.detect() {
+            Some(description) if succeeded => print_status(prerequisite, &description),
             _ => {
-                let Item { name, purpose, .. } = item;
+                let Prerequisite { name, purpose, .. } = prerequisite;
                 eprintln!("  {name:<18} still missing; needed to {purpose}");
-                by_hand.push((item, remedy));
+                manual.push((prerequisite, plan));
             }
         }
     }
-    if !by_hand.is_empty() {
-        eprintln!("\nThis may not, or could not, install everything. To do so by hand:");
+    if !manual.is_empty() {
+        eprintln!(
+            "\nSome prerequisites could not be installed automatically. To install them by hand:"
+        );
     }
-    for (item, remedy) in &by_hand {
-        eprintln!("\n  # {}, needed to {}", item.name, item.purpose);
-        for line in remedy.lines() {
+    for (prerequisite, plan) in &manual {
+        eprintln!(
+            "\n  # {}, needed to {}",
+            prerequisite.name, prerequisite.purpose
+        );
+        for line in plan.shell_lines() {
             eprintln!("  {line}");
         }
     }
-    by_hand.into_iter().map(|(item, _)| item).collect()
+    manual
+        .into_iter()
+        .map(|(prerequisite, _)| prerequisite)
+        .collect()
 }
 
-fn say(item: &Item, what: &str) {
-    println!("  {:<18} {what}", item.name);
+fn print_status(prerequisite: &Prerequisite, description: &str) {
+    println!("  {:<18} {description}", prerequisite.name);
 }
 
-fn names(items: &[&Item]) -> String {
-    let names: Vec<_> = items.iter().map(|item| item.name).collect();
+fn join_names(prerequisites: &[&Prerequisite]) -> String {
+    let names: Vec<_> = prerequisites
+        .iter()
+        .map(|prerequisite| prerequisite.name)
+        .collect();
     names.join(", ")
 }
 
-// === impl Report ===
+// === impl SetupReport ===
 
-impl Report {
-    /// Fails if something that these needs ask for is missing.
-    pub(crate) fn demand(&self, needs: &[Need]) -> Result<()> {
-        let unmet = self.unmet.iter().filter(|item| item.serves(needs));
-        let unmet: Vec<_> = unmet.copied().collect();
-        if !unmet.is_empty() {
-            let names = names(&unmet);
-            bail!("missing: {names}; the commands to install it stand above");
+impl SetupReport {
+    /// Fails if a prerequisite of any of `tasks` is still missing.
+    pub(crate) fn require(&self, tasks: &[Task]) -> Result<()> {
+        let missing = self
+            .missing
+            .iter()
+            .filter(|prerequisite| prerequisite.is_needed_by(tasks));
+        let missing: Vec<_> = missing.copied().collect();
+        if !missing.is_empty() {
+            let names = join_names(&missing);
+            bail!("missing: {names}; see the installation commands above");
         }
         Ok(())
     }

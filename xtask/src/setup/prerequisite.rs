@@ -1,4 +1,4 @@
-//! What an item of the set-up is.
+//! Types that describe a prerequisite: which tasks need it, and how to detect and install it.
 
 use std::{path::Path, process::Command};
 
@@ -8,42 +8,43 @@ use crate::{
     host::{self, Privilege},
 };
 
-/// For what an item is needed.
+/// A task for which prerequisites must be installed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Need {
-    /// Building the agent with the kernel part in it.
+pub(crate) enum Task {
+    /// Building the agent with its embedded eBPF program.
     Build,
     /// Running the lab and loading programs into the kernel.
     Lab,
-    /// Formatting and clippy.
+    /// Running rustfmt and clippy.
     Style,
-    /// The other checks of the sources.
+    /// Running the lint checks other than rustfmt and clippy on the workspace.
     Lint,
     /// Running the fuzz targets.
     Fuzz,
-    /// Running tests on kernels of several series.
+    /// Running tests on several kernel series in QEMU.
     Kernel,
     /// Building the Debian package.
     Package,
     /// Building the container image.
     Image,
-    /// Building the agent for the other architecture.
+    /// Cross-compiling the agent for the other supported architecture.
     Cross,
-    /// Building a kernel.
+    /// Building a Linux kernel from source.
     Linux,
-    /// Running the testbed as virtual machines.
+    /// Running the Vagrant testbed in virtual machines.
     Vm,
-    /// Looking at the status page.
+    /// Testing the status page in a browser.
     Browser,
-    /// Measuring beside other balancers.
+    /// Benchmarking Naru against other load balancers.
     Bench,
-    /// Building a control plane.
+    /// Building and running a Kubernetes control plane.
     ControlPlane,
 }
 
-impl Need {
-    /// What a build for an architecture needs beyond one for this machine.
-    pub(crate) fn of(arch: Arch) -> &'static [Self] {
+impl Task {
+    /// Returns the extra tasks involved in building for `arch`: cross-compilation, unless `arch` is
+    /// the host's architecture.
+    pub(crate) fn for_arch(arch: Arch) -> &'static [Self] {
         if arch == Arch::HOST {
             &[]
         } else {
@@ -52,36 +53,39 @@ impl Need {
     }
 }
 
-/// Something that has to be on the machine.
-pub(crate) struct Item {
+/// A tool, library or system setting that some tasks require on the host.
+pub(crate) struct Prerequisite {
     pub(super) name: &'static str,
-    /// Completes "needed to …".
+    /// The reason for the prerequisite, phrased to complete the message "needed to …".
     pub(super) purpose: &'static str,
-    pub(super) needs: &'static [Need],
-    pub(super) way: Way,
+    pub(super) needed_by: &'static [Task],
+    pub(super) provider: Provider,
 }
 
-/// How an item is found, and where it comes from.
-pub(super) enum Way {
-    /// A program, or a file by its path, and what brings it: see [`Remedy::packages`].
+/// The method of detecting and installing a prerequisite.
+pub(super) enum Provider {
+    /// A program name or file path to look for, and the packages that provide it, in the format of
+    /// [`InstallPlan::from_packages`].
     Packages(&'static str, &'static str),
-    /// What is found, if it is there; and what brings it, which is asked only if it is missing.
-    /// The first must be quick and change nothing.
-    Calls(fn() -> Option<String>, fn() -> Remedy),
+    /// A detection function and a function that returns the install plan. The first must be fast
+    /// and have no side effects, and returns a description of what it found. The second is called
+    /// only if the prerequisite is missing.
+    Custom(fn() -> Option<String>, fn() -> InstallPlan),
 }
 
-/// How an item comes to the machine: packages first, then steps in order.
+/// The actions that install a prerequisite: first the Debian packages, then the commands in order.
 #[derive(Default)]
-pub(crate) struct Remedy {
+pub(crate) struct InstallPlan {
     pub(super) packages: Vec<&'static str>,
-    pub(super) steps: Vec<Command>,
-    /// What only the user can do, in place of the two.
-    pub(super) advice: Option<String>,
+    pub(super) commands: Vec<Command>,
+    /// Instructions for the user, given instead of packages and commands if the installation cannot
+    /// be automated.
+    pub(super) manual_instructions: Option<String>,
 }
 
-/// Packages that bring a daemon of the same name, but for their version, which is not to serve this
-/// machine.
-const DAEMONS: [&str; 8] = [
+/// Packages that start a daemon, which is disabled after installation so that it does not run on
+/// the host. The systemd unit has the package's name without trailing digits.
+const DAEMON_PACKAGES: [&str; 8] = [
     "bird2",
     "containerd",
     "frr",
@@ -92,103 +96,120 @@ const DAEMONS: [&str; 8] = [
     "prometheus",
 ];
 
-// === impl Item ===
+// === impl Prerequisite ===
 
-impl Item {
-    pub(super) fn serves(&self, needs: &[Need]) -> bool {
-        self.needs.iter().any(|need| needs.contains(need))
+impl Prerequisite {
+    pub(super) fn is_needed_by(&self, tasks: &[Task]) -> bool {
+        self.needed_by.iter().any(|task| tasks.contains(task))
     }
 
-    pub(super) fn found(&self) -> Option<String> {
-        match self.way {
-            Way::Packages(file, _) => host::find(file).map(|path| path.display().to_string()),
-            Way::Calls(find, _) => find(),
+    /// Returns a description of the installed prerequisite, such as its path or version, or `None`
+    /// if it is missing.
+    pub(super) fn detect(&self) -> Option<String> {
+        match self.provider {
+            Provider::Packages(file, _) => {
+                host::find_executable(file).map(|path| path.display().to_string())
+            }
+            Provider::Custom(detect, _) => detect(),
         }
     }
 
-    pub(super) fn remedy(&self) -> Remedy {
-        match self.way {
-            Way::Packages(_, packages) => Remedy::packages(packages),
-            Way::Calls(_, get) => get(),
+    pub(super) fn install_plan(&self) -> InstallPlan {
+        match self.provider {
+            Provider::Packages(_, packages) => InstallPlan::from_packages(packages),
+            Provider::Custom(_, install_plan) => install_plan(),
         }
     }
 }
 
-// === impl Remedy ===
+// === impl InstallPlan ===
 
-impl Remedy {
-    /// Debian's packages, with commas between them; or one of cargo's, with its version.
-    pub(super) fn packages(packages: &'static str) -> Self {
+impl InstallPlan {
+    /// Returns a plan that installs comma-separated Debian packages, or a single crate given as
+    /// `name@version`.
+    pub(super) fn from_packages(packages: &'static str) -> Self {
         if packages.contains('@') {
-            // Without optimisation, because building it would take longer than all else together,
-            // and the few seconds that it runs hardly grow.
+            // Builds without optimisation. A release build would take longer than the rest of the
+            // set-up together, and the tool runs for only a few seconds either way.
             let install = ["cargo", "install", packages, "--locked", "--debug"];
             let install = [&["CARGO_PROFILE_DEV_DEBUG=false"], &install[..]].concat();
-            return Self::step("env", &install);
+            return Self::from_command("env", &install);
         }
         let packages: Vec<_> = packages.split(',').collect();
         let has_systemd = Path::new("/run/systemd/system").is_dir();
-        let daemons = packages.iter().filter(|it| DAEMONS.contains(it));
+        let daemons = packages
+            .iter()
+            .filter(|package| DAEMON_PACKAGES.contains(package));
         let stop = |package: &str| {
-            let name = package.trim_end_matches(|it: char| it.is_ascii_digit());
-            let mut stop = host::by_root("systemctl");
+            let name = package.trim_end_matches(|character: char| character.is_ascii_digit());
+            let mut stop = host::root_command("systemctl");
             stop.args(["disable", "--now", name]);
             stop
         };
         Self {
-            steps: daemons.filter(|_| has_systemd).map(|it| stop(it)).collect(),
+            commands: daemons
+                .filter(|_| has_systemd)
+                .map(|package| stop(package))
+                .collect(),
             packages,
-            advice: None,
+            manual_instructions: None,
         }
     }
 
-    pub(super) fn step(program: &str, args: &[&str]) -> Self {
-        let mut step = Command::new(program);
-        step.args(args);
+    pub(super) fn from_command(program: &str, args: &[&str]) -> Self {
+        let mut command = Command::new(program);
+        command.args(args);
         Self {
-            steps: vec![step],
+            commands: vec![command],
             ..Self::default()
         }
     }
 
-    pub(super) fn advice(text: &str) -> Self {
+    pub(super) fn manual(text: &str) -> Self {
         Self {
-            advice: Some(text.into()),
+            manual_instructions: Some(text.into()),
             ..Self::default()
         }
     }
 
-    /// What rustup does with these words.
-    pub(super) fn rustup(args: &[&str]) -> Self {
-        if host::find("rustup").is_some() {
-            return Self::step("rustup", args);
+    /// Returns a plan that runs `rustup` with `args`, or manual instructions if rustup is not
+    /// installed.
+    pub(super) fn from_rustup_args(args: &[&str]) -> Self {
+        if host::find_executable("rustup").is_some() {
+            return Self::from_command("rustup", args);
         }
         let args = args.join(" ");
-        Self::advice(&format!(
+        Self::manual(&format!(
             "install rustup (https://rustup.rs), then: rustup {args}"
         ))
     }
 
-    /// Whether all of it can be done from here.
-    pub(super) fn is_allowed(&self) -> bool {
-        let by_sudo = self.steps.iter().any(|it| it.get_program() == "sudo");
-        self.advice.is_none()
-            && (self.packages.is_empty() || apt::usable())
-            && (!by_sudo || host::privilege() != Privilege::None)
+    /// Returns whether this process can carry out the whole plan: it has no manual instructions,
+    /// and the necessary privileges are available.
+    pub(super) fn can_run_automatically(&self) -> bool {
+        let needs_sudo = self
+            .commands
+            .iter()
+            .any(|command| command.get_program() == "sudo");
+        self.manual_instructions.is_none()
+            && (self.packages.is_empty() || apt::can_install())
+            && (!needs_sudo || host::detect_privilege() != Privilege::None)
     }
 
-    /// The commands for the user to type.
-    pub(super) fn lines(&self) -> Vec<String> {
+    /// Returns the plan as shell commands and instructions for the user to follow.
+    pub(super) fn shell_lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
         if !self.packages.is_empty() {
-            if !apt::present() {
-                lines.push("# with your system's package manager; Debian names these:".into());
+            if !apt::is_available() {
+                lines.push(
+                    "# with your system's package manager; these are the Debian names:".into(),
+                );
             }
-            lines.push(host::shown(&apt::update()));
-            lines.push(host::shown(&apt::installation(&self.packages)));
+            lines.push(host::format_command(&apt::update_command()));
+            lines.push(host::format_command(&apt::install_command(&self.packages)));
         }
-        lines.extend(self.steps.iter().map(host::shown));
-        lines.extend(self.advice.clone());
+        lines.extend(self.commands.iter().map(host::format_command));
+        lines.extend(self.manual_instructions.clone());
         lines
     }
 }
@@ -198,8 +219,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn advice_is_never_carried_out() {
-        assert!(!Remedy::advice("install rustup").is_allowed());
-        assert_eq!(Remedy::advice("install rustup").lines(), ["install rustup"]);
+    fn manual_instructions_are_printed_but_never_run_automatically() {
+        assert!(!InstallPlan::manual("install rustup").can_run_automatically());
+        assert_eq!(
+            InstallPlan::manual("install rustup").shell_lines(),
+            ["install rustup"]
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! Runs one step and shows that it is alive.
+//! Runs a long command with its output in a log file, and shows a progress line meanwhile.
 
 use std::{
     fs::File,
@@ -13,106 +13,120 @@ use anyhow::{Context, Result, bail};
 
 use crate::{files, host};
 
-const POLL: Duration = Duration::from_millis(100);
-/// Between two signs of life where there is no terminal to redraw a line on.
-const TICK: Duration = Duration::from_secs(10);
-const SHOWN_ON_FAILURE: usize = 12;
-/// What apt-get says where another one is at work.
-const LOCKED: &str = "Could not get lock";
-/// For how long the other one is waited for: it may be installing a new release.
-const PATIENCE: Duration = Duration::from_secs(900);
-const PAUSE: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The interval between progress lines when standard output is not a terminal.
+const NON_TERMINAL_INTERVAL: Duration = Duration::from_secs(10);
+const LOG_LINES_ON_FAILURE: usize = 12;
+/// The message that apt-get prints when another process holds its lock.
+const APT_LOCK_MESSAGE: &str = "Could not get lock";
+/// The maximum time to wait for the apt lock. It is long because the holder may be upgrading the
+/// distribution.
+const APT_LOCK_TIMEOUT: Duration = Duration::from_secs(900);
+const APT_LOCK_RETRY_DELAY: Duration = Duration::from_secs(3);
 
-/// Runs a step, and says so where it fails.
-pub(super) fn attempt(label: &str, step: &mut Command) -> bool {
-    let outcome = run(label, step);
-    if let Err(error) = &outcome {
+/// Runs a command with a progress line, and prints the error if it fails. Returns whether it
+/// succeeded.
+pub(super) fn run_and_print_error(label: &str, command: &mut Command) -> bool {
+    let result = run_with_progress(label, command);
+    if let Err(error) = &result {
         eprintln!("  {label:<18} {error:#}");
     }
-    outcome.is_ok()
+    result.is_ok()
 }
 
-/// Runs a step with its output in a log file, which an error names. Waits where another apt-get
-/// is at work.
-pub(crate) fn run(label: &str, step: &mut Command) -> Result<()> {
-    let name = host::shown(step);
-    let dir = host::target().join("xtask");
-    files::make(&dir)?;
+/// Runs a command with a progress line, and writes its output to a log file whose path appears in
+/// the error. Retries while another process holds the apt lock.
+pub(crate) fn run_with_progress(label: &str, command: &mut Command) -> Result<()> {
+    let name = host::format_command(command);
+    let dir = host::target_dir().join("xtask");
+    files::create_dir_all(&dir)?;
     let path = dir.join(format!("setup-{}.log", label.replace([' ', '/'], "-")));
     println!("  {label:<18} {name}");
-    let mut line = Line {
+    let mut progress = ProgressLine {
         label,
         started: Instant::now(),
-        shown: Instant::now(),
-        terminal: io::stdout().is_terminal(),
+        last_update: Instant::now(),
+        is_terminal: io::stdout().is_terminal(),
     };
-    let (status, last) = loop {
-        let status =
-            once(step, &path, &mut line).with_context(|| format!("cannot run `{name}`"))?;
+    let (status, last_lines) = loop {
+        let status = run_once(command, &path, &mut progress)
+            .with_context(|| format!("cannot run `{name}`"))?;
         if status.success() {
             return Ok(());
         }
-        let last = files::last_lines(&path, SHOWN_ON_FAILURE);
-        let locked = last.iter().any(|line| line.contains(LOCKED));
-        if !locked || line.started.elapsed() > PATIENCE {
-            break (status, last);
+        let last_lines = files::last_lines(&path, LOG_LINES_ON_FAILURE);
+        let locked = last_lines
+            .iter()
+            .any(|line| line.contains(APT_LOCK_MESSAGE));
+        if !locked || progress.started.elapsed() > APT_LOCK_TIMEOUT {
+            break (status, last_lines);
         }
-        line.show(&path);
-        thread::sleep(PAUSE);
+        progress.update_from_log(&path);
+        thread::sleep(APT_LOCK_RETRY_DELAY);
     };
-    for line in last {
+    for line in last_lines {
         eprintln!("    {line}");
     }
     let path = path.display();
     bail!("`{name}` failed: {status}; all of its output is in {path}")
 }
 
-/// Runs the step once, its output to `path`.
-fn once(step: &mut Command, path: &Path, line: &mut Line<'_>) -> io::Result<ExitStatus> {
+/// Runs the command once with its output redirected to `path`, and updates the progress line until
+/// it exits.
+fn run_once(
+    command: &mut Command,
+    path: &Path,
+    progress: &mut ProgressLine<'_>,
+) -> io::Result<ExitStatus> {
     let log = File::create(path)?;
     let errors = log.try_clone()?;
-    let step = step.stdin(Stdio::null()).stdout(log).stderr(errors);
-    let mut child = step.spawn()?;
+    let command = command.stdin(Stdio::null()).stdout(log).stderr(errors);
+    let mut child = command.spawn()?;
     let status = loop {
         if let Some(status) = child.try_wait()? {
             break status;
         }
-        line.show(path);
-        thread::sleep(POLL);
+        progress.update_from_log(path);
+        thread::sleep(POLL_INTERVAL);
     };
-    line.draw("");
+    progress.replace_text("");
     Ok(status)
 }
 
-/// A line that tells what a child does: redrawn on a terminal, repeated elsewhere.
-struct Line<'a> {
+/// A status line for a running child process. It is redrawn in place on a terminal, and printed
+/// periodically otherwise.
+struct ProgressLine<'a> {
     label: &'a str,
     started: Instant,
-    shown: Instant,
-    terminal: bool,
+    last_update: Instant,
+    is_terminal: bool,
 }
 
-// === impl Line ===
+// === impl ProgressLine ===
 
-impl Line<'_> {
-    fn show(&mut self, log: &Path) {
-        let pause = if self.terminal { POLL } else { TICK };
-        if self.shown.elapsed() < pause {
+impl ProgressLine<'_> {
+    fn update_from_log(&mut self, log: &Path) {
+        let interval = if self.is_terminal {
+            POLL_INTERVAL
+        } else {
+            NON_TERMINAL_INTERVAL
+        };
+        if self.last_update.elapsed() < interval {
             return;
         }
-        self.shown = Instant::now();
-        let last = files::last_lines(log, 1).pop().unwrap_or_default();
+        self.last_update = Instant::now();
+        let last_line = files::last_lines(log, 1).pop().unwrap_or_default();
         let seconds = self.started.elapsed().as_secs();
-        // Short enough for one row: a wrapped line cannot be redrawn.
-        let last: String = last.trim().chars().take(44).collect();
-        self.draw(&format!("  {:<18} {seconds:>4} s  {last}", self.label));
+        // Truncates the text to fit one terminal row, because a wrapped line cannot be redrawn.
+        let last_line: String = last_line.trim().chars().take(44).collect();
+        self.replace_text(&format!("  {:<18} {seconds:>4} s  {last_line}", self.label));
     }
 
-    /// Shows a text in place of the one before; none ends the line.
-    fn draw(&self, text: &str) {
-        if self.terminal {
+    /// Replaces the progress line with `text`. An empty text clears the line.
+    fn replace_text(&self, text: &str) {
+        if self.is_terminal {
             print!("\r\x1b[2K{text}");
-            // A lost progress line is no reason to fail.
+            // Ignores errors, because the progress line is only cosmetic.
             let _ = io::stdout().flush();
         } else if !text.is_empty() {
             println!("{text}");

@@ -1,4 +1,4 @@
-//! Running test programs through cargo, and reading what they say.
+//! Builds and runs test binaries through `cargo test`, and collects their results.
 
 use std::{
     ffi::OsStr,
@@ -10,81 +10,86 @@ use std::{
 use anyhow::{Context, Result, bail};
 
 use super::{
-    results::{Reader, Tally},
+    results::{LibtestParser, TestResults},
     tier::Tier,
 };
 use crate::host::{self, Privilege};
 
-/// Set where test programs are to run all of their cases.
-pub(super) const ALL: &str = "NARU_TEST_ALL";
+/// The environment variable that tells test binaries to run all their cases, including the slow
+/// ones.
+pub(super) const ALL_CASES_ENV_VAR: &str = "NARU_TEST_ALL";
 
-/// A run of a tier's programs. Cargo itself and the compiler never run as root.
-pub(crate) struct Run {
+/// A builder for one `cargo test` invocation. Only the test binaries are started through sudo,
+/// never cargo or the compiler.
+pub(crate) struct CargoTest {
     cargo: Command,
-    /// What starts the programs.
+    /// The command prefix that cargo starts each test binary with, such as `sudo -E`.
     runner: Vec<&'static str>,
-    /// What the programs are told beside what the user says.
-    tail: &'static [&'static str],
+    /// The arguments that the test binaries receive before the user's own.
+    harness_args: &'static [&'static str],
 }
 
-// === impl Run ===
+// === impl CargoTest ===
 
-impl Run {
-    pub(crate) fn of(tier: Tier) -> Result<Self> {
-        Ok(Self::new(tier.targets()?))
+impl CargoTest {
+    pub(crate) fn for_tier(tier: Tier) -> Result<Self> {
+        Ok(Self::new(tier.cargo_target_flags()?))
     }
 
-    /// A run of programs that cargo's words name.
+    /// Creates an invocation for the given cargo target flags, such as `--test packet`.
     pub(super) fn new(targets: impl IntoIterator<Item = impl AsRef<OsStr>>) -> Self {
-        let mut cargo = host::cargo("test");
+        let mut cargo = host::cargo_command("test");
         cargo
             .args(["--workspace", "--no-fail-fast"])
             .args(targets)
-            // A new snapshot is for a person to accept, never for a run of the tests to write.
+            // A test run must never write snapshots; a person has to review and accept them.
             .env("INSTA_UPDATE", "no");
         Self {
             cargo,
             runner: Vec::new(),
-            tail: &[],
+            harness_args: &[],
         }
     }
 
-    /// Starts the programs as root.
-    pub(crate) fn by_root(mut self) -> Self {
-        if host::privilege() == Privilege::Sudo {
+    /// Makes the test binaries run as root, through sudo if necessary.
+    pub(crate) fn with_root_privileges(mut self) -> Self {
+        if host::detect_privilege() == Privilege::Sudo {
             self.runner = [&["sudo", "-E"], &self.runner[..]].concat();
         }
         self
     }
 
-    /// Lets the harness of Rust tell times, which it does for a nightly compiler alone: that is
-    /// said to the programs and not to cargo, which would compile everything anew.
-    pub(crate) fn libtest(mut self) -> Self {
+    /// Makes libtest report the duration of each test. That option is unstable, so
+    /// `RUSTC_BOOTSTRAP` is set, but only for the test binaries: setting it for cargo would
+    /// recompile everything.
+    pub(crate) fn with_test_durations(mut self) -> Self {
         self.runner.extend(["env", "RUSTC_BOOTSTRAP=1"]);
-        self.tail = &["-Zunstable-options", "--report-time"];
+        self.harness_args = &["-Zunstable-options", "--report-time"];
         self
     }
 
-    /// Runs all cases where `all` is true, and the usual ones else.
-    pub(crate) fn all(mut self, all: bool) -> Self {
+    /// Makes the test binaries run all their cases if `all` is true, instead of the default subset.
+    pub(crate) fn with_all_cases(mut self, all: bool) -> Self {
         if all {
-            self.env(ALL, "1");
+            self.set_env(ALL_CASES_ENV_VAR, "1");
         }
         self
     }
 
-    pub(crate) fn env(&mut self, name: &str, value: impl AsRef<OsStr>) -> &mut Self {
+    pub(crate) fn set_env(&mut self, name: &str, value: impl AsRef<OsStr>) -> &mut Self {
         self.cargo.env(name, value);
         self
     }
 
-    /// Tells the programs where the agent and the lab are.
-    pub(crate) fn programs(&mut self, dir: &Path) -> &mut Self {
-        self.env("NARU_BIN", dir.join("naru"))
-            .env("NARU_LAB_BIN", dir.join("naru-lab"))
+    /// Passes the paths of `naru` and `naru-lab` in `dir` to the test binaries as environment
+    /// variables.
+    pub(crate) fn set_binary_dir(&mut self, dir: &Path) -> &mut Self {
+        self.set_env("NARU_BIN", dir.join("naru"))
+            .set_env("NARU_LAB_BIN", dir.join("naru-lab"))
     }
 
-    pub(crate) fn execute(mut self, tail: &[String]) -> Result<Tally> {
+    /// Runs the tests with `test_args`, echoes their output, and returns the parsed results.
+    pub(crate) fn run_tests(mut self, test_args: &[String]) -> Result<TestResults> {
         if !self.runner.is_empty() {
             let runner = self.runner.join(" ");
             let config = format!("target.'cfg(unix)'.runner = '{runner}'");
@@ -92,32 +97,37 @@ impl Run {
         }
         self.cargo
             .arg("--")
-            .args(self.tail)
-            .args(tail)
+            .args(self.harness_args)
+            .args(test_args)
             .stdout(Stdio::piped());
         let mut child = self.cargo.spawn().context("cannot run `cargo test`")?;
         let Some(output) = child.stdout.take() else {
             bail!("`cargo test` has no output")
         };
-        let mut reader = Reader::default();
+        let mut parser = LibtestParser::default();
         for line in BufReader::new(output).split(b'\n') {
             let line = line.context("cannot read the output of `cargo test`")?;
             let line = String::from_utf8_lossy(&line);
             println!("{line}");
-            reader.line(&line);
+            parser.parse_line(&line);
         }
         let status = child.wait().context("cannot wait for `cargo test`")?;
-        Ok(reader.finish(status.success()))
+        Ok(parser.finish(status.success()))
     }
 }
 
-/// The tier's test programs, built, in the order of their names: cargo tells of them in any.
-pub(super) fn executables(tier: Tier) -> Result<Vec<PathBuf>> {
-    built(host::cargo("test").arg("--workspace").args(tier.targets()?))
+/// Builds a tier's test binaries, and returns their paths. The paths are sorted, because cargo
+/// reports them in arbitrary order.
+pub(super) fn build_tier_binaries(tier: Tier) -> Result<Vec<PathBuf>> {
+    build_test_binaries(
+        host::cargo_command("test")
+            .arg("--workspace")
+            .args(tier.cargo_target_flags()?),
+    )
 }
 
-/// The programs that a `cargo test` builds.
-pub(super) fn built(cargo: &mut Command) -> Result<Vec<PathBuf>> {
+/// Runs a `cargo test` command with `--no-run`, and returns the sorted paths of the test binaries.
+pub(super) fn build_test_binaries(cargo: &mut Command) -> Result<Vec<PathBuf>> {
     let output = cargo
         .arg("--no-run")
         .arg("--message-format=json-render-diagnostics")
@@ -125,16 +135,16 @@ pub(super) fn built(cargo: &mut Command) -> Result<Vec<PathBuf>> {
         .output()
         .context("cannot run `cargo test --no-run`")?;
     if !output.status.success() {
-        bail!("the test programs do not build");
+        bail!("the test binaries failed to build");
     }
     let text = String::from_utf8_lossy(&output.stdout);
-    let mut programs: Vec<_> = text.lines().filter_map(executable).collect();
-    programs.sort();
-    Ok(programs)
+    let mut binaries: Vec<_> = text.lines().filter_map(parse_executable_path).collect();
+    binaries.sort();
+    Ok(binaries)
 }
 
-/// The program that a line of cargo's messages tells of.
-fn executable(message: &str) -> Option<PathBuf> {
+/// Extracts the `executable` path from one of cargo's JSON messages.
+fn parse_executable_path(message: &str) -> Option<PathBuf> {
     let (_, rest) = message.split_once("\"executable\":\"")?;
     let (path, _) = rest.split_once('"')?;
     Some(path.into())
@@ -145,10 +155,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn programs_are_found_in_cargos_messages() {
+    fn executable_path_is_parsed_from_a_cargo_json_message_unless_null() {
         let message =
             r#"{"target":{"name":"packet"},"executable":"/t/deps/packet-0af3","fresh":true}"#;
-        assert_eq!(executable(message), Some("/t/deps/packet-0af3".into()));
-        assert_eq!(executable(r#"{"executable":null}"#), None);
+        assert_eq!(
+            parse_executable_path(message),
+            Some("/t/deps/packet-0af3".into())
+        );
+        assert_eq!(parse_executable_path(r#"{"executable":null}"#), None);
     }
 }

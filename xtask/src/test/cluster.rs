@@ -1,93 +1,108 @@
-//! The tiers `cluster`, `conformance` and `gateway`: a control plane, the image, and a line for each
-//! walkthrough.
+//! Runs the tiers `cluster`, `conformance` and `gateway`, which need a Kubernetes control plane and
+//! the container image.
 
 use std::{collections::BTreeMap, fs, io::ErrorKind};
 
 use anyhow::{Context, Result};
 
-use super::{cargo_test::Run, results::Tally, tier::Tier};
+use super::{cargo_test::CargoTest, results::TestResults, tier::Tier};
 use crate::{controlplane, host, image};
 
-/// Those of Kubernetes' own tests that run in the tier `cluster`: a few of each kind, for some minutes.
-const FEW: &str = "Services should (serve multiport|be able to create a functioning NodePort|be rejected when no|\
+/// A regular expression that selects the upstream Kubernetes e2e tests for the `cluster` tier: a
+/// sample from each area, which runs in a few minutes.
+const E2E_SAMPLE_PATTERN: &str = "Services should (serve multiport|be able to create a functioning NodePort|be rejected when no|\
     be updated after|have session affinity work for service)|LoadBalancers.*(UDP service|source ranges|\
     without NodePort)|Conntrack.*NodePort|LocalhostNodePorts.*across|Traffic Distribution.*same node";
 
-/// Kubernetes' own tests.
-pub(super) fn conformance(tail: &[String]) -> Result<Tally> {
-    let (program, version) = controlplane::conformance()?;
-    let mut test = with_cluster(Run::of(Tier::Conformance)?.by_root())?;
-    test.env("NARU_CONFORMANCE", program)
-        .env("NARU_KUBERNETES", version);
-    test.execute(tail)
+/// Runs Kubernetes' upstream network e2e tests (the `conformance` tier).
+pub(super) fn run_conformance_tier(test_args: &[String]) -> Result<TestResults> {
+    let (program, version) = controlplane::ensure_conformance_tests()?;
+    let mut test =
+        with_cluster_env(CargoTest::for_tier(Tier::Conformance)?.with_root_privileges())?;
+    test.set_env("NARU_CONFORMANCE", program)
+        .set_env("NARU_KUBERNETES", version);
+    test.run_tests(test_args)
 }
 
-/// The Gateway API.
-pub(super) fn gateway(tail: &[String]) -> Result<Tally> {
-    let [suite, crds, old_crds] = controlplane::gateway()?;
-    let mut test = with_cluster(Run::of(Tier::Gateway)?.by_root().libtest())?;
-    test.env("NARU_GATEWAY_SUITE", suite)
-        .env("NARU_GATEWAY_CRDS", crds)
-        .env("NARU_GATEWAY_OLD_CRDS", old_crds);
-    test.execute(&[&["--test-threads=1".to_owned()], tail].concat())
+/// Runs the Gateway API tests and conformance suite (the `gateway` tier).
+pub(super) fn run_gateway_tier(test_args: &[String]) -> Result<TestResults> {
+    let [suite, crds, old_crds] = controlplane::ensure_gateway_suite()?;
+    let mut test = with_cluster_env(
+        CargoTest::for_tier(Tier::Gateway)?
+            .with_root_privileges()
+            .with_test_durations(),
+    )?;
+    test.set_env("NARU_GATEWAY_SUITE", suite)
+        .set_env("NARU_GATEWAY_CRDS", crds)
+        .set_env("NARU_GATEWAY_OLD_CRDS", old_crds);
+    test.run_tests(&[&["--test-threads=1".to_owned()], test_args].concat())
 }
 
-/// Tells a run where the programs of a cluster are.
-fn with_cluster(mut test: Run) -> Result<Run> {
-    let plane = controlplane::programs()?;
-    let programs = host::programs()?;
-    let image = image::build_as_deployed()?;
-    test.programs(&programs)
-        .env("NARU_CONTROLPLANE", plane)
-        .env("NARU_IMAGE", image);
+/// Builds the control plane, the Naru binaries and the container image, and passes their paths to
+/// the test run as environment variables.
+fn with_cluster_env(mut test: CargoTest) -> Result<CargoTest> {
+    let control_plane_dir = controlplane::ensure_binaries()?;
+    let bin_dir = host::build_debug_binaries()?;
+    let image = image::build_default_image()?;
+    test.set_binary_dir(&bin_dir)
+        .set_env("NARU_CONTROLPLANE", control_plane_dir)
+        .set_env("NARU_IMAGE", image);
     Ok(test)
 }
 
-pub(super) fn run(tail: &[String]) -> Result<Tally> {
-    let mut test = with_cluster(Run::of(Tier::Cluster)?.by_root().libtest())?;
-    test.env("NARU_METALLB", controlplane::metallb()?);
-    let told = host::target().join("walkthroughs");
-    match fs::remove_file(&told) {
+/// Runs the `cluster` tier and prints its request statistics. Without test arguments, also runs a
+/// sample of the upstream e2e tests.
+pub(super) fn run_cluster_tier(test_args: &[String]) -> Result<TestResults> {
+    let mut test = with_cluster_env(
+        CargoTest::for_tier(Tier::Cluster)?
+            .with_root_privileges()
+            .with_test_durations(),
+    )?;
+    test.set_env("NARU_METALLB", controlplane::ensure_metallb()?);
+    let report_path = host::target_dir().join("walkthroughs");
+    match fs::remove_file(&report_path) {
         Err(error) if error.kind() != ErrorKind::NotFound => {
-            return Err(error).with_context(|| format!("cannot remove {}", told.display()));
+            return Err(error).with_context(|| format!("cannot remove {}", report_path.display()));
         }
-        _ => test.env("NARU_WALKTHROUGHS", &told),
+        _ => test.set_env("NARU_WALKTHROUGHS", &report_path),
     };
-    // Each test has a control plane of its own, and the machine a few cores.
-    let mut tally = test.execute(&[&["--test-threads=1".to_owned()], tail].concat())?;
-    // Where all tests were left out, none has told anything.
-    let told = fs::read_to_string(&told).unwrap_or_default();
-    print!("{}", summary(&told));
-    if tail.is_empty() {
-        tally += conformance(&[FEW.to_owned()])?;
+    // Runs the tests serially, because each starts its own control plane and the machine has few
+    // cores.
+    let mut results = test.run_tests(&[&["--test-threads=1".to_owned()], test_args].concat())?;
+    // The file does not exist if the filter excluded all tests.
+    let report = fs::read_to_string(&report_path).unwrap_or_default();
+    print!("{}", summarize_walkthroughs(&report));
+    if test_args.is_empty() {
+        results += run_conformance_tier(&[E2E_SAMPLE_PATTERN.to_owned()])?;
     }
-    Ok(tally)
+    Ok(results)
 }
 
-/// A line for each walkthrough with the requests that were sent, and the figures: of lines
-/// `WALKTHROUGH SENT FAILED` and `figure TEXT`, as the tests write them.
-fn summary(told: &str) -> String {
+/// Formats the total of sent and failed requests for each walkthrough, followed by the
+/// measurements. `report` holds the lines `WALKTHROUGH SENT FAILED` and `figure TEXT` that the
+/// tests wrote.
+fn summarize_walkthroughs(report: &str) -> String {
     let mut requests: BTreeMap<&str, (u64, u64)> = BTreeMap::new();
     let mut figures = String::new();
-    for line in told.lines() {
+    for line in report.lines() {
         if let Some(figure) = line.strip_prefix("figure ") {
             figures += &format!("{figure}\n");
             continue;
         }
         let mut words = line.rsplitn(3, ' ');
-        let mut number = || words.next().and_then(|it| it.parse::<u64>().ok());
-        let (failed, sent) = (number(), number());
+        let mut next_number = || words.next().and_then(|word| word.parse::<u64>().ok());
+        let (failed, sent) = (next_number(), next_number());
         if let (Some(name), Some(sent), Some(failed)) = (words.next(), sent, failed) {
             let sum = requests.entry(name).or_default();
             *sum = (sum.0 + sent, sum.1 + failed);
         }
     }
-    let line = |(name, (sent, failed)): (&str, (u64, u64))| {
-        let word = if name.len() == 1 { "walkthrough " } else { "" };
-        let name = format!("{word}{name}");
+    let format_line = |(name, (sent, failed)): (&str, (u64, u64))| {
+        let prefix = if name.len() == 1 { "walkthrough " } else { "" };
+        let name = format!("{prefix}{name}");
         format!("{name:<20} {sent:>8} requests, {failed} failed\n")
     };
-    requests.into_iter().map(line).collect::<String>() + &figures
+    requests.into_iter().map(format_line).collect::<String>() + &figures
 }
 
 #[cfg(test)]
@@ -95,10 +110,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_are_summed_up_by_walkthrough() {
-        let told = "C 10 0\nAPI server away 7 1\nfigure so many ms\nC 5 2\n";
+    fn summary_adds_up_sent_and_failed_requests_per_walkthrough() {
+        let report = "C 10 0\nAPI server away 7 1\nfigure so many ms\nC 5 2\n";
         assert_eq!(
-            summary(told),
+            summarize_walkthroughs(report),
             "API server away             7 requests, 1 failed\n\
              walkthrough C              15 requests, 2 failed\n\
              so many ms\n"

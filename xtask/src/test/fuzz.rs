@@ -1,4 +1,4 @@
-//! `cargo xtask fuzz`: the fuzz targets, each for a bounded time.
+//! `cargo xtask fuzz`: runs each fuzz target for a limited time.
 
 use std::{
     fs,
@@ -10,8 +10,8 @@ use anyhow::{Context, Result};
 use clap::ValueEnum;
 
 use super::{
-    Count, Line, account,
-    tier::{Tier, name},
+    TestCounts, TierResult, print_summary,
+    tier::{Tier, cli_name},
 };
 use crate::{files, host, setup};
 
@@ -30,94 +30,105 @@ Examples:
   cargo xtask fuzz packet --seconds 3600
   cargo xtask fuzz packet --input tests/fuzz/artifacts/packet/crash-…";
 
-/// For how long the tier runs each target.
-const TIER_SECONDS: u32 = 20;
-/// In how many pieces the compiler works at a crate. With the usual one the targets are faster, as
-/// nothing is inlined across pieces, but cores lie idle for minutes while the agent is compiled.
+/// The number of seconds for which the `fuzz` tier runs each target.
+const TIER_SECONDS_PER_TARGET: u32 = 20;
+/// The number of codegen units per crate. cargo-fuzz's default of one gives faster targets, because
+/// nothing is inlined across units, but leaves cores idle for minutes while the agent compiles.
 const CODEGEN_UNITS: &str = "16";
-/// Seconds after which a single input counts as a failure.
-const INPUT_SECONDS: u32 = 10;
+/// The time in seconds after which libFuzzer treats a single input as a hang.
+const INPUT_TIMEOUT_SECONDS: u32 = 10;
 
-/// Arguments of `fuzz`.
+/// Command-line arguments of `cargo xtask fuzz`.
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// The targets to run; all of them by default
     #[arg(value_enum, value_name = "TARGET")]
-    targets: Vec<Target>,
-    /// How long to run each
+    targets: Vec<FuzzTarget>,
+    /// The number of seconds to run each target
     #[arg(long, value_name = "N", default_value_t = 30)]
     seconds: u32,
-    /// Run one input instead, for one target
+    /// Run the target on this single input instead of fuzzing
     #[arg(long, value_name = "FILE", conflicts_with = "seconds")]
     input: Option<PathBuf>,
 }
 
 /// A fuzz target in `tests/fuzz/fuzz_targets`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Target {
+enum FuzzTarget {
     Packet,
     Manifests,
     Control,
 }
 
+/// Runs `cargo xtask fuzz`.
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
-    setup::demand(Tier::Fuzz.needs())?;
+    setup::require(Tier::Fuzz.setup_tasks())?;
     let targets = match &args.targets[..] {
-        [] => Target::value_variants(),
-        some => some,
+        [] => FuzzTarget::value_variants(),
+        selected => selected,
     };
-    build()?;
+    build_fuzz_targets()?;
     if let Some(input) = &args.input {
         let input =
             fs::canonicalize(input).with_context(|| format!("cannot find {}", input.display()))?;
         for target in targets {
-            host::status(cargo("run").arg(name(target)).arg(&input))?;
+            host::run_command(cargo_fuzz_command("run").arg(cli_name(target)).arg(&input))?;
         }
         return Ok(ExitCode::SUCCESS);
     }
-    let line = |target: &Target| Line::of(name(target), None, || target.run(args.seconds).into());
-    let lines: Vec<_> = targets.iter().map(line).collect();
-    Ok(account(&lines))
+    let run_target = |target: &FuzzTarget| {
+        TierResult::measure(cli_name(target), None, || {
+            target.fuzz_and_report(args.seconds).into()
+        })
+    };
+    let results: Vec<_> = targets.iter().map(run_target).collect();
+    Ok(print_summary(&results))
 }
 
-/// The tier `fuzz`: every target counts as one test.
-pub(crate) fn tier() -> Result<Count> {
-    build()?;
-    let mut count = Count::default();
-    for target in Target::value_variants() {
-        count += target.run(TIER_SECONDS);
+/// Runs the `fuzz` tier, in which each target counts as one test.
+pub(crate) fn run_tier() -> Result<TestCounts> {
+    build_fuzz_targets()?;
+    let mut counts = TestCounts::default();
+    for target in FuzzTarget::value_variants() {
+        counts += target.fuzz_and_report(TIER_SECONDS_PER_TARGET);
     }
-    Ok(count)
+    Ok(counts)
 }
 
-fn build() -> Result<()> {
+fn build_fuzz_targets() -> Result<()> {
     println!("---- fuzz targets");
-    host::status(&mut cargo("build"))
+    host::run_command(&mut cargo_fuzz_command("build"))
 }
 
-/// The command of cargo-fuzz. Without a sanitizer, which would cost more than it finds: all
-/// that is read of an input here is read with bounds checks.
+/// Returns a `cargo fuzz` command. It uses no sanitizer, which would cost more than it finds,
+/// because every read of the input is bounds-checked.
 ///
-/// The compiler is the stable one: what cargo-fuzz wants of a nightly, that has as well.
-fn cargo(verb: &str) -> Command {
-    let mut cargo = host::cargo("fuzz");
+/// `RUSTC_BOOTSTRAP` lets the stable compiler accept the nightly options that cargo-fuzz passes.
+fn cargo_fuzz_command(subcommand: &str) -> Command {
+    let mut cargo = host::cargo_command("fuzz");
     cargo
-        .args([verb, "--fuzz-dir", "tests/fuzz", "--features", "libfuzzer"])
+        .args([
+            subcommand,
+            "--fuzz-dir",
+            "tests/fuzz",
+            "--features",
+            "libfuzzer",
+        ])
         .args(["--sanitizer", "none", "--codegen-units", CODEGEN_UNITS])
         .env("RUSTC_BOOTSTRAP", "1")
-        .env("CARGO_TARGET_DIR", directory());
+        .env("CARGO_TARGET_DIR", fuzz_build_dir());
     cargo
 }
 
-fn directory() -> PathBuf {
-    host::target().join("fuzz")
+fn fuzz_build_dir() -> PathBuf {
+    host::target_dir().join("fuzz")
 }
 
-// === impl Target ===
+// === impl FuzzTarget ===
 
-impl Target {
-    /// Where inputs that mean something are, from the workspace's root.
-    fn seeds(self) -> &'static str {
+impl FuzzTarget {
+    /// Returns the directory of the target's seed inputs, relative to the workspace root.
+    fn seed_dir(self) -> &'static str {
         match self {
             Self::Packet => "tests/fuzz/seeds/packet",
             Self::Manifests => "lb-userspace/tests/golden",
@@ -125,36 +136,41 @@ impl Target {
         }
     }
 
-    fn run(self, seconds: u32) -> Count {
-        let name = name(&self);
+    fn fuzz_and_report(self, seconds: u32) -> TestCounts {
+        let name = cli_name(&self);
         println!("---- fuzz target {name}, {seconds} s");
-        let failures = host::root().join("tests/fuzz/artifacts").join(&name);
-        let files = || files::list(&failures).unwrap_or_default();
-        let before = files();
-        let Err(error) = self.search(&name, seconds) else {
-            return Count::PASSED;
+        let artifact_dir = host::workspace_root()
+            .join("tests/fuzz/artifacts")
+            .join(&name);
+        let list_artifacts = || files::list_dir(&artifact_dir).unwrap_or_default();
+        let before = list_artifacts();
+        let Err(error) = self.run_libfuzzer(&name, seconds) else {
+            return TestCounts::ONE_PASSED;
         };
         eprintln!("!!!! fuzz target {name} failed: {error:#}");
-        for file in files().iter().filter(|it| !before.contains(it)) {
+        for file in list_artifacts()
+            .iter()
+            .filter(|file| !before.contains(file))
+        {
             eprintln!(
-                "     the input is kept; to run it again:\n     \
+                "     the input was saved; to run it again:\n     \
                  cargo xtask fuzz {name} --input {}",
                 file.display()
             );
         }
-        Count::FAILED
+        TestCounts::ONE_FAILED
     }
 
-    fn search(self, name: &str, seconds: u32) -> Result<()> {
-        let corpus = directory().join("corpus").join(name);
-        files::make(&corpus)?;
-        let mut run = cargo("run");
+    fn run_libfuzzer(self, name: &str, seconds: u32) -> Result<()> {
+        let corpus = fuzz_build_dir().join("corpus").join(name);
+        files::create_dir_all(&corpus)?;
+        let mut run = cargo_fuzz_command("run");
         run.arg(name)
             .arg(&corpus)
-            .args([self.seeds(), "--", "-print_final_stats=1"])
+            .args([self.seed_dir(), "--", "-print_final_stats=1"])
             .arg(format!("-max_total_time={seconds}"))
-            .arg(format!("-timeout={INPUT_SECONDS}"));
-        host::status(&mut run)
+            .arg(format!("-timeout={INPUT_TIMEOUT_SECONDS}"));
+        host::run_command(&mut run)
     }
 }
 
@@ -163,16 +179,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_target_that_is_there_is_known_and_has_seeds() {
+    fn target_list_matches_the_fuzz_targets_directory_and_each_target_has_seeds() {
         let mut known = Vec::new();
-        for target in Target::value_variants() {
-            let seeds = files::list(&host::root().join(target.seeds())).unwrap();
+        for target in FuzzTarget::value_variants() {
+            let seeds = files::list_dir(&host::workspace_root().join(target.seed_dir())).unwrap();
             assert!(seeds.len() > 3, "{target:?}");
-            known.push(format!("{}.rs", name(target)));
+            known.push(format!("{}.rs", cli_name(target)));
         }
         known.sort();
-        let there = files::list(&host::root().join("tests/fuzz/fuzz_targets")).unwrap();
-        let there: Vec<_> = there.iter().map(|it| files::name(it)).collect();
-        assert_eq!(there, known);
+        let on_disk =
+            files::list_dir(&host::workspace_root().join("tests/fuzz/fuzz_targets")).unwrap();
+        let on_disk: Vec<_> = on_disk.iter().map(|path| files::file_name(path)).collect();
+        assert_eq!(on_disk, known);
     }
 }

@@ -1,181 +1,190 @@
-//! The tier `lint`: what can be said about the sources without running them.
+//! The `lint` tier: static checks of the source code.
 //!
-//! Each piece counts as one test.
+//! Each check counts as one test.
 
 use std::{env, process::Command};
 
 use anyhow::{Context, Result};
 use ebpf_toolchain::Toolchain;
 
-use super::results::Count;
+use super::results::TestCounts;
 use crate::{
     docs, files,
-    host::{self, status},
+    host::{self, run_command},
     tidy,
 };
 
-/// How a piece ended, if not with an error.
-pub(super) enum Outcome {
+/// The outcome of a check that did not fail.
+pub(super) enum CheckOutcome {
     Passed,
-    /// It cannot be judged here, for this reason.
+    /// The check cannot run on this machine, for the given reason.
     Skipped(String),
 }
 
-pub(super) type Piece = (&'static str, fn() -> Result<Outcome>);
+/// The name of a check, and the function that runs it.
+pub(super) type Check = (&'static str, fn() -> Result<CheckOutcome>);
 
-const STYLE: &[Piece] = &[
-    ("format", || cargo("fmt", &["--all", "--check"])),
+const STYLE_CHECKS: &[Check] = &[
+    ("format", || run_cargo_check("fmt", &["--all", "--check"])),
     ("clippy", || {
-        cargo(
+        run_cargo_check(
             "clippy",
             &["--workspace", "--all-targets", "--", "-D", "warnings"],
         )
     }),
 ];
 
-const REST: &[Piece] = &[
+const OTHER_CHECKS: &[Check] = &[
     ("format of lb-ebpf", || {
-        cargo("fmt", &["--check", "--manifest-path", EBPF])
+        run_cargo_check("fmt", &["--check", "--manifest-path", EBPF_MANIFEST])
     }),
     ("format of bench/ebpf", || {
-        cargo(
+        run_cargo_check(
             "fmt",
             &["--check", "--manifest-path", "bench/ebpf/Cargo.toml"],
         )
     }),
-    ("clippy of lb-ebpf and bench/ebpf", clippy_ebpf),
+    ("clippy of lb-ebpf and bench/ebpf", run_clippy_on_ebpf),
     ("documentation", || {
-        let mut doc = host::cargo("doc");
+        let mut doc = host::cargo_command("doc");
         doc.args(["--workspace", "--no-deps"]);
-        passes(doc.env("RUSTDOCFLAGS", "-D warnings"))
+        run_command_check(doc.env("RUSTDOCFLAGS", "-D warnings"))
     }),
-    ("pages made out of the code", || {
-        docs::check().map(|()| Outcome::Passed)
+    ("generated documentation", || {
+        docs::check_up_to_date().map(|()| CheckOutcome::Passed)
     }),
-    ("licences and sources", || licences("Cargo.toml")),
-    ("licences and sources of lb-ebpf", || licences(EBPF)),
-    ("advisories", advisories),
+    ("licences and sources", || check_licences("Cargo.toml")),
+    ("licences and sources of lb-ebpf", || {
+        check_licences(EBPF_MANIFEST)
+    }),
+    ("advisories", check_advisories),
 ];
 
-/// The kernel part has a lock file of its own, and so dependencies of its own.
-const EBPF: &str = "lb-ebpf/Cargo.toml";
+/// The manifest of the eBPF crate, which is checked separately because it has its own lock file and
+/// dependencies.
+const EBPF_MANIFEST: &str = "lb-ebpf/Cargo.toml";
 
-/// The pieces that one wants after every change.
-pub(crate) fn style() -> Count {
-    pieces(STYLE)
+/// Runs rustfmt and clippy, the checks that are worth running after every change.
+pub(crate) fn run_style_checks() -> TestCounts {
+    run_checks(STYLE_CHECKS)
 }
 
-/// All pieces and the house rules.
-pub(super) fn all() -> Count {
-    let mut count = pieces(STYLE);
-    count += house_rules();
-    count += pieces(REST);
-    count
+/// Runs all lint checks, including the project's source rules in `tidy`.
+pub(super) fn run_all_checks() -> TestCounts {
+    let mut counts = run_checks(STYLE_CHECKS);
+    counts += check_house_rules();
+    counts += run_checks(OTHER_CHECKS);
+    counts
 }
 
-/// Goes through pieces, and counts how they end.
-pub(super) fn pieces(pieces: &[Piece]) -> Count {
-    let mut count = Count::default();
-    for (name, piece) in pieces {
+/// Runs each check, and returns the numbers of passed, failed and skipped checks.
+pub(super) fn run_checks(checks: &[Check]) -> TestCounts {
+    let mut counts = TestCounts::default();
+    for (name, check) in checks {
         println!("---- {name}");
-        count += judged(name, piece());
+        counts += report_outcome(name, check());
     }
-    count
+    counts
 }
 
-fn judged(name: &str, outcome: Result<Outcome>) -> Count {
+fn report_outcome(name: &str, outcome: Result<CheckOutcome>) -> TestCounts {
     match outcome {
-        Ok(Outcome::Passed) => Count::PASSED,
-        Ok(Outcome::Skipped(reason)) => {
+        Ok(CheckOutcome::Passed) => TestCounts::ONE_PASSED,
+        Ok(CheckOutcome::Skipped(reason)) => {
             eprintln!("!!!! {name} skipped: {reason}");
-            Count::SKIPPED
+            TestCounts::ONE_SKIPPED
         }
         Err(error) => {
             eprintln!("!!!! {name} failed: {error:#}");
-            Count::FAILED
+            TestCounts::ONE_FAILED
         }
     }
 }
 
-fn house_rules() -> Count {
+fn check_house_rules() -> TestCounts {
     println!("---- house rules");
-    let rules = match tidy::check(host::root()) {
+    let rules = match tidy::check_workspace(host::workspace_root()) {
         Ok(rules) => rules,
-        Err(error) => return judged("house rules", Err(error)),
+        Err(error) => return report_outcome("house rules", Err(error)),
     };
-    let mut count = Count::default();
-    for (rule, breaches) in rules {
-        count += if breaches.is_empty() {
-            Count::PASSED
+    let mut counts = TestCounts::default();
+    for (rule, violations) in rules {
+        counts += if violations.is_empty() {
+            TestCounts::ONE_PASSED
         } else {
-            let places = breaches.join("\n     ");
-            eprintln!("!!!! {rule}; but not so in\n     {places}");
-            Count::FAILED
+            let locations = violations.join("\n     ");
+            eprintln!("!!!! {rule}; violated in\n     {locations}");
+            TestCounts::ONE_FAILED
         };
     }
-    count
+    counts
 }
 
-/// Runs a command that passes if it succeeds.
-fn passes(command: &mut Command) -> Result<Outcome> {
-    status(command).map(|()| Outcome::Passed)
+/// Runs a command as a check, which passes if the command exits successfully.
+fn run_command_check(command: &mut Command) -> Result<CheckOutcome> {
+    run_command(command).map(|()| CheckOutcome::Passed)
 }
 
-fn cargo(verb: &str, args: &[&str]) -> Result<Outcome> {
-    passes(host::cargo(verb).args(args))
+fn run_cargo_check(subcommand: &str, args: &[&str]) -> Result<CheckOutcome> {
+    run_command_check(host::cargo_command(subcommand).args(args))
 }
 
-fn clippy_ebpf() -> Result<Outcome> {
+fn run_clippy_on_ebpf() -> Result<CheckOutcome> {
     let toolchain = Toolchain::find()?;
     if !toolchain.has_clippy() {
-        let reason = format!("{} came without clippy", toolchain.kind);
-        return Ok(Outcome::Skipped(reason));
+        let reason = format!("{} is installed without clippy", toolchain.kind);
+        return Ok(CheckOutcome::Skipped(reason));
     }
     for package in ["lb-ebpf", "bench/ebpf"] {
-        toolchain.clippy(&host::root().join(package), &host::target().join("ebpf"))?;
+        toolchain.run_clippy(
+            &host::workspace_root().join(package),
+            &host::target_dir().join("ebpf"),
+        )?;
     }
-    Ok(Outcome::Passed)
+    Ok(CheckOutcome::Passed)
 }
 
-fn licences(manifest: &str) -> Result<Outcome> {
-    // Offline, cargo-deny wants every package at hand, those for other systems too.
-    cargo(
+fn check_licences(manifest: &str) -> Result<CheckOutcome> {
+    // In offline mode, cargo-deny needs all crates to be downloaded, including those for other
+    // platforms.
+    run_cargo_check(
         "fetch",
         &["--quiet", "--locked", "--manifest-path", manifest],
     )?;
-    deny(manifest, &["licenses", "bans", "sources"])
+    run_cargo_deny(manifest, &["licenses", "bans", "sources"])
 }
 
-fn deny(manifest: &str, checks: &[&str]) -> Result<Outcome> {
-    let mut deny = host::cargo("deny");
+fn run_cargo_deny(manifest: &str, checks: &[&str]) -> Result<CheckOutcome> {
+    let mut deny = host::cargo_command("deny");
     deny.args(["--offline", "--config", "deny.toml"])
         .args(["--manifest-path", manifest, "check"]);
-    passes(deny.args(checks))
+    run_command_check(deny.args(checks))
 }
 
-/// Judges by a fresh database, else by the last one that was fetched.
-fn advisories() -> Result<Outcome> {
+/// Checks the dependencies against the RustSec advisory database. Uses the cached database if the
+/// update fails, and skips the check if there is none.
+fn check_advisories() -> Result<CheckOutcome> {
     let mut fetch = Command::new("timeout");
     fetch
         .arg("60")
         .arg(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
         .args(["deny", "fetch", "db"])
-        .current_dir(host::root());
-    // What went wrong matters only where there is no older copy.
+        .current_dir(host::workspace_root());
+    // A failed fetch matters only if no cached database exists.
     let fetched = fetch.output().context("cannot run `cargo deny fetch`")?;
-    if !fetched.status.success() && !has_advisories() {
+    if !fetched.status.success() && !has_cached_advisory_db() {
         let text = String::from_utf8_lossy(&fetched.stderr);
         let cause = text.lines().find(|line| line.contains("ERROR"));
         let cause = cause.unwrap_or("no answer").trim();
         let reason = format!("the database cannot be fetched: {cause}");
-        return Ok(Outcome::Skipped(reason));
+        return Ok(CheckOutcome::Skipped(reason));
     }
-    deny("Cargo.toml", &["advisories"])?;
-    deny(EBPF, &["advisories"])
+    run_cargo_deny("Cargo.toml", &["advisories"])?;
+    run_cargo_deny(EBPF_MANIFEST, &["advisories"])
 }
 
-fn has_advisories() -> bool {
+fn has_cached_advisory_db() -> bool {
     let databases = ebpf_toolchain::cargo_home().map(|home| home.join("advisory-dbs"));
-    let databases = databases.and_then(|dir| files::list(&dir).ok());
-    databases.is_some_and(|all| all.iter().any(|it| it.is_dir()))
+    let databases = databases.and_then(|dir| files::list_dir(&dir).ok());
+    databases.is_some_and(|paths| paths.iter().any(|path| path.is_dir()))
 }

@@ -1,4 +1,4 @@
-//! `cargo xtask test`: the tiers, and the account of them.
+//! `cargo xtask test`: runs the test tiers and prints a summary of their results.
 
 mod cargo_test;
 mod cluster;
@@ -23,13 +23,13 @@ use std::{
 
 use anyhow::Result;
 
-pub(crate) use results::{Count, Tally};
+pub(crate) use results::{TestCounts, TestResults};
 pub(crate) use tier::Tier;
 
-use self::{result_cache::Inputs, tier::name};
+use self::{result_cache::TierInputs, tier::cli_name};
 use crate::{
     host,
-    setup::{self, Need, Report},
+    setup::{self, SetupReport, Task},
 };
 
 pub(crate) const HELP: &str = "\
@@ -57,10 +57,10 @@ history, and keeps the programs in ~/.cache/naru/releases.
 Examples:
   cargo xtask test
   cargo xtask test lint unit
-  cargo xtask test unit -- maglev         only tests with a word in their name
+  cargo xtask test unit -- maglev         only tests whose name contains this word
   cargo xtask test conformance -- LoadBalancers";
 
-/// Arguments of `test`.
+/// Command-line arguments of `cargo xtask test`.
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// The tiers to run
@@ -72,161 +72,176 @@ pub(crate) struct Args {
     /// Skip a tier that this machine cannot run, instead of failing
     #[arg(long)]
     allow_skip: bool,
-    /// Arguments for the test programs
+    /// Arguments to pass to the test binaries
     #[arg(last = true, value_name = "ARGS")]
     tail: Vec<String>,
 }
 
-/// How one tier ended.
-pub(crate) struct Line {
+/// The result and duration of one tier or build step, shown as one line of the summary.
+pub(crate) struct TierResult {
     name: String,
-    tally: Tally,
-    took: Duration,
-    /// How long it may take.
-    budget: Option<Duration>,
+    results: TestResults,
+    elapsed: Duration,
+    /// The time that the tier is expected to stay within. Exceeding it is reported, but is not a
+    /// failure.
+    time_budget: Option<Duration>,
 }
 
-/// How many of the slowest tests are told at the end.
-const SLOWEST: usize = 10;
-/// How long the build may take from nothing, downloads aside.
-const BUILD: Duration = Duration::from_secs(420);
+/// The number of slowest tests that the summary lists.
+const SLOWEST_TESTS_SHOWN: usize = 10;
+/// The time budget for a clean build, excluding downloads.
+const BUILD_TIME_BUDGET: Duration = Duration::from_secs(420);
 
+/// Runs `cargo xtask test`.
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let mut tiers = args.tiers.clone();
     if tiers.is_empty() {
-        tiers.extend(Tier::USUAL);
+        tiers.extend(Tier::DEFAULT);
         if args.all {
-            tiers.extend(Tier::LONG);
+            tiers.extend(Tier::SLOW);
         }
     }
-    let needs: Vec<Need> = tiers
+    let tasks: Vec<Task> = tiers
         .iter()
-        .flat_map(|tier| tier.needs())
+        .flat_map(|tier| tier.setup_tasks())
         .copied()
         .collect();
-    let report = setup::quietly(&needs)?;
-    let mut lines = Vec::new();
-    if report.demand(&[Need::Build]).is_ok() {
-        lines.extend(build(&tiers)?);
+    let report = setup::try_install(&tasks)?;
+    let mut tier_results = Vec::new();
+    if report.require(&[Task::Build]).is_ok() {
+        tier_results.extend(build_test_binaries(&tiers)?);
     }
-    let ahead = tiers.iter().skip(1).any(|it| *it == Tier::Kernel) && kernel::obstacle().is_none();
-    let mut preparing = ahead.then(|| thread::spawn(kernel::prepare));
-    lines.extend(tiers.iter().map(|tier| {
+    let prebuild_arm64 = tiers.iter().skip(1).any(|tier| *tier == Tier::Kernel)
+        && kernel::unsupported_reason().is_none();
+    let mut prebuild_thread = prebuild_arm64.then(|| thread::spawn(kernel::prebuild_arm64_tests));
+    tier_results.extend(tiers.iter().map(|tier| {
         let run = || {
-            // Beside guests it would get no time.
-            if let Some(thread) = preparing.take_if(|_| *tier == Tier::Kernel) {
+            // Waits for the arm64 build first: at idle priority it would get no CPU time while the
+            // guests run.
+            if let Some(thread) = prebuild_thread.take_if(|_| *tier == Tier::Kernel) {
                 thread.join().unwrap_or_else(|panic| resume_unwind(panic));
             }
-            one(*tier, args, &report)
+            run_tier_if_supported(*tier, args, &report)
         };
-        let budget = (!args.all).then(|| tier.budget());
-        Line::of(name(tier), budget, run)
+        let budget = (!args.all).then(|| tier.time_budget());
+        TierResult::measure(cli_name(tier), budget, run)
     }));
-    Ok(account(&lines))
+    Ok(print_summary(&tier_results))
 }
 
-/// Builds what the tiers run, so that each tier's time is its own. Errors are shown here, and
-/// count where a tier then cannot run.
-fn build(tiers: &[Tier]) -> Result<Option<Line>> {
+/// Builds the test binaries of all `tiers` up front, so that build time does not count towards any
+/// tier. A build error is only printed here; it becomes a failure when the affected tier runs.
+fn build_test_binaries(tiers: &[Tier]) -> Result<Option<TierResult>> {
     let mut targets = Vec::new();
     for tier in tiers {
-        targets.extend(tier.targets()?);
+        targets.extend(tier.cargo_target_flags()?);
     }
     if targets.is_empty() {
         return Ok(None);
     }
     println!("\n==== build");
-    Ok(Some(Line::of("build", Some(BUILD), || {
-        let mut build = host::cargo("test");
-        build.args(["--workspace", "--no-run"]).args(targets);
-        let mut built = host::status(&mut build);
-        if tiers.iter().any(|tier| tier.runs_programs()) {
-            built = built.and_then(|()| host::programs().map(drop));
-        }
-        if let Err(error) = built {
-            eprintln!("!!!! {error:#}");
-        }
-        Tally::default()
-    })))
+    Ok(Some(TierResult::measure(
+        "build",
+        Some(BUILD_TIME_BUDGET),
+        || {
+            let mut build = host::cargo_command("test");
+            build.args(["--workspace", "--no-run"]).args(targets);
+            let mut build_result = host::run_command(&mut build);
+            if tiers.iter().any(|tier| tier.needs_naru_binaries()) {
+                build_result = build_result.and_then(|()| host::build_debug_binaries().map(drop));
+            }
+            if let Err(error) = build_result {
+                eprintln!("!!!! {error:#}");
+            }
+            TestResults::default()
+        },
+    )))
 }
 
-fn one(tier: Tier, args: &Args, report: &Report) -> Tally {
-    let name = name(&tier);
-    let obstacle = match report.demand(tier.needs()) {
-        Ok(()) => tier.obstacle().map(Into::into),
+/// Runs a tier. If this machine cannot run it, counts it as failed, or as skipped with
+/// `--allow-skip`.
+fn run_tier_if_supported(tier: Tier, args: &Args, report: &SetupReport) -> TestResults {
+    let name = cli_name(&tier);
+    let unsupported_reason = match report.require(tier.setup_tasks()) {
+        Ok(()) => tier.unsupported_reason().map(Into::into),
         Err(error) => Some(error.to_string()),
     };
-    let Some(reason) = obstacle else {
+    let Some(reason) = unsupported_reason else {
         println!("\n==== tier {name}");
-        return executed(&name, changed(tier, args));
+        return fail_if_no_test_ran(&name, run_tier_or_reuse_result(tier, args));
     };
     eprintln!("\n!!!! tier {name} CANNOT RUN: {reason}");
     match args.allow_skip {
-        true => Count::SKIPPED.into(),
-        false => Count::FAILED.into(),
+        true => TestCounts::ONE_SKIPPED.into(),
+        false => TestCounts::ONE_FAILED.into(),
     }
 }
 
-/// Runs a tier, but where everything is to be tested and nothing has changed since this passed.
-fn changed(tier: Tier, args: &Args) -> Result<Tally> {
+/// Runs a tier, or reuses its last passing result if its inputs are unchanged. Results are reused
+/// only for a plain `cargo xtask test`, without tier names, `--all` or test arguments.
+fn run_tier_or_reuse_result(tier: Tier, args: &Args) -> Result<TestResults> {
     if args.all || !args.tiers.is_empty() || !args.tail.is_empty() {
-        return tier.run(args.all, &args.tail);
+        return tier.run_tests(args.all, &args.tail);
     }
-    let Some(inputs) = Inputs::of(tier)? else {
-        return tier.run(false, &[]);
+    let Some(inputs) = TierInputs::compute(tier)? else {
+        return tier.run_tests(false, &[]);
     };
-    if let Some(count) = inputs.passed() {
+    if let Some(count) = inputs.cached_counts() {
         println!("nothing has changed since it passed");
         return Ok(count.into());
     }
-    let tally = tier.run(false, &[])?;
-    inputs.remember(&tally)?;
-    Ok(tally)
+    let results = tier.run_tests(false, &[])?;
+    inputs.save_if_passed(&results)?;
+    Ok(results)
 }
 
-/// A tier in which nothing was tested has not passed.
-pub(crate) fn executed(name: &str, result: Result<Tally>) -> Tally {
+/// Returns a tier's results, counting an error or a run that executed no test as one failure.
+pub(crate) fn fail_if_no_test_ran(name: &str, result: Result<TestResults>) -> TestResults {
     match result {
-        Ok(tally) if tally.count.passed + tally.count.failed > 0 => tally,
-        Ok(Tally { count, .. }) => {
+        Ok(results) if results.counts.passed + results.counts.failed > 0 => results,
+        Ok(TestResults { counts, .. }) => {
             eprintln!("!!!! tier {name}: no test was executed");
-            Count { failed: 1, ..count }.into()
+            TestCounts {
+                failed: 1,
+                ..counts
+            }
+            .into()
         }
         Err(error) => {
             eprintln!("!!!! tier {name}: {error:#}");
-            Count::FAILED.into()
+            TestCounts::ONE_FAILED.into()
         }
     }
 }
 
-/// Prints once more what failed tests said, a line for each tier, and the totals, which
-/// decide the exit status.
-pub(crate) fn account(lines: &[Line]) -> ExitCode {
-    for Line { name, tally, .. } in lines {
-        for said in &tally.once {
-            let what = format!("failed once in tier {name}, and passed when it was run again");
-            println!("\n==== {what}\n{}", said.trim_end());
+/// Prints the output of failed and flaky tests, the slowest tests, one line per tier, and the
+/// totals. Returns a failure exit code if any test failed.
+pub(crate) fn print_summary(tier_results: &[TierResult]) -> ExitCode {
+    for TierResult { name, results, .. } in tier_results {
+        for output in &results.flaky_outputs {
+            let heading = format!("failed once in tier {name}, and passed when it was run again");
+            println!("\n==== {heading}\n{}", output.trim_end());
         }
-        for said in &tally.failures {
-            println!("\n==== failed in tier {name}\n{}", said.trim_end());
+        for output in &results.failure_outputs {
+            println!("\n==== failed in tier {name}\n{}", output.trim_end());
         }
     }
-    let slowest = slowest(lines);
+    let slowest = format_slowest_tests(tier_results);
     if !slowest.is_empty() {
         println!("\nthe slowest tests:\n{slowest}");
     }
-    let mut total = Count::default();
-    for line in lines {
-        let count = line.tally.count;
+    let mut total = TestCounts::default();
+    for tier in tier_results {
+        let count = tier.results.counts;
         total += count;
         println!(
             "{:<10}{:>4} passed{:>5} failed{:>5} skipped{:>8.1} s{}",
-            line.name,
+            tier.name,
             count.passed,
             count.failed,
             count.skipped,
-            line.took.as_secs_f32(),
-            line.remarks()
+            tier.elapsed.as_secs_f32(),
+            tier.summary_suffix()
         );
     }
     println!(
@@ -239,50 +254,52 @@ pub(crate) fn account(lines: &[Line]) -> ExitCode {
     }
 }
 
-/// A line for each of the tests that took longest.
-fn slowest(lines: &[Line]) -> String {
-    let times = lines.iter().flat_map(|line| {
-        let times = line.tally.times.iter();
-        times.map(|(took, test)| (took, &line.name, test))
+/// Formats the slowest tests of all tiers, one per line, slowest first.
+fn format_slowest_tests(tier_results: &[TierResult]) -> String {
+    let times = tier_results.iter().flat_map(|tier| {
+        let times = tier.results.durations.iter();
+        times.map(|(elapsed, test)| (elapsed, &tier.name, test))
     });
     let mut times: Vec<_> = times.collect();
     times.sort_unstable_by(|a, b| b.cmp(a));
-    let lines = times.into_iter().take(SLOWEST);
-    lines
-        .map(|(took, name, test)| format!("{:>8.1} s  {name:<10}{test}\n", took.as_secs_f32()))
+    let slowest = times.into_iter().take(SLOWEST_TESTS_SHOWN);
+    slowest
+        .map(|(elapsed, name, test)| {
+            format!("{:>8.1} s  {name:<10}{test}\n", elapsed.as_secs_f32())
+        })
         .collect()
 }
 
-// === impl Line ===
+// === impl TierResult ===
 
-impl Line {
-    /// Runs tests, and takes the time.
-    pub(crate) fn of(
+impl TierResult {
+    /// Calls `run`, and records its results and its duration.
+    pub(crate) fn measure(
         name: impl Into<String>,
-        budget: Option<Duration>,
-        run: impl FnOnce() -> Tally,
+        time_budget: Option<Duration>,
+        run: impl FnOnce() -> TestResults,
     ) -> Self {
         let started = Instant::now();
         Self {
             name: name.into(),
-            tally: run(),
-            took: started.elapsed(),
-            budget,
+            results: run(),
+            elapsed: started.elapsed(),
+            time_budget,
         }
     }
 
-    /// How many tests have passed only when they were run again, and whether the tier has outgrown
-    /// its budget.
-    fn remarks(&self) -> String {
-        let mut remarks = String::new();
-        let again = self.tally.once.len();
-        if again > 0 {
-            remarks += &format!(", {again} of them the second time");
+    /// Returns the suffix of the summary line, which reports tests that passed only on retry and an
+    /// exceeded time budget.
+    fn summary_suffix(&self) -> String {
+        let mut suffix = String::new();
+        let flaky = self.results.flaky_outputs.len();
+        if flaky > 0 {
+            suffix += &format!(", {flaky} passed only on retry");
         }
-        if let Some(budget) = self.budget.filter(|budget| self.took > *budget) {
-            remarks += &format!(", more than its budget of {} s", budget.as_secs());
+        if let Some(budget) = self.time_budget.filter(|budget| self.elapsed > *budget) {
+            suffix += &format!(", more than its budget of {} s", budget.as_secs());
         }
-        remarks
+        suffix
     }
 }
 
@@ -290,45 +307,47 @@ impl Line {
 mod tests {
     use super::*;
 
-    fn line(took: u64, times: &[(u64, &str)]) -> Line {
+    fn tier_result(elapsed: u64, times: &[(u64, &str)]) -> TierResult {
         let seconds = Duration::from_secs;
         let times = times
             .iter()
             .map(|(s, name)| (seconds(*s), name.to_string()));
-        Line {
+        TierResult {
             name: "lan".into(),
-            tally: Tally {
-                times: times.collect(),
-                ..Tally::default()
+            results: TestResults {
+                durations: times.collect(),
+                ..TestResults::default()
             },
-            took: seconds(took),
-            budget: Some(seconds(60)),
+            elapsed: seconds(elapsed),
+            time_budget: Some(seconds(60)),
         }
     }
 
     #[test]
-    fn the_slowest_tests_are_told_across_tiers() {
-        let many: Vec<_> = (1..=SLOWEST as u64).map(|s| (s, "quick")).collect();
-        let text = slowest(&[line(1, &many), line(1, &[(70, "slow")])]);
-        assert_eq!(text.lines().count(), SLOWEST);
+    fn summary_lists_the_slowest_tests_of_all_tiers_slowest_first() {
+        let many: Vec<_> = (1..=SLOWEST_TESTS_SHOWN as u64)
+            .map(|s| (s, "quick"))
+            .collect();
+        let text = format_slowest_tests(&[tier_result(1, &many), tier_result(1, &[(70, "slow")])]);
+        assert_eq!(text.lines().count(), SLOWEST_TESTS_SHOWN);
         assert!(text.starts_with("    70.0 s  lan       slow\n"), "{text}");
         assert!(!text.contains(" 1.0 s"), "{text}");
     }
 
     #[test]
-    fn a_tier_that_outgrows_its_budget_is_told_of() {
-        assert_eq!(line(60, &[]).remarks(), "");
-        assert!(line(61, &[]).remarks().contains("60 s"));
+    fn summary_reports_a_tier_only_if_it_exceeds_its_time_budget() {
+        assert_eq!(tier_result(60, &[]).summary_suffix(), "");
+        assert!(tier_result(61, &[]).summary_suffix().contains("60 s"));
     }
 
     #[test]
-    fn a_tier_without_a_test_has_failed() {
+    fn tier_that_executes_no_test_counts_as_failed() {
         let count = |passed, skipped| {
-            let tally = Count::new(passed, 0, skipped).into();
-            executed("unit", Ok(tally)).count
+            let results = TestCounts::new(passed, 0, skipped).into();
+            fail_if_no_test_ran("unit", Ok(results)).counts
         };
-        assert_eq!(count(0, 0), Count::FAILED);
-        assert_eq!(count(0, 2), Count::new(0, 1, 2));
-        assert_eq!(count(2, 0), Count::new(2, 0, 0));
+        assert_eq!(count(0, 0), TestCounts::ONE_FAILED);
+        assert_eq!(count(0, 2), TestCounts::new(0, 1, 2));
+        assert_eq!(count(2, 0), TestCounts::new(2, 0, 0));
     }
 }

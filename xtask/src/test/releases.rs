@@ -9,47 +9,51 @@ use anyhow::{Context, Result};
 
 use crate::{files, host};
 
-/// The released commits. `tests/tests/upgrade/main.rs` names them too.
-const RELEASES: [&str; 2] = ["4b4955e", "dfde454"];
+/// The commits of the released versions. `tests/tests/upgrade/main.rs` has the same list.
+const RELEASE_COMMITS: [&str; 2] = ["4b4955e", "dfde454"];
 
-/// Today's settings of the profile `dev`. Cargo reuses a dependency only if they are equal.
-const PROFILE: [&str; 3] = [
+/// The workspace's current `dev` profile settings. Releases are built with them, because cargo
+/// reuses a compiled dependency only if the settings match.
+const DEV_PROFILE_SETTINGS: [&str; 3] = [
     "profile.dev.debug='line-tables-only'",
     "profile.dev.build-override.debug=false",
     "profile.dev.package.'*'.debug=false",
 ];
 
-/// The names of this workspace's packages begin with one of these.
-const OWN_PACKAGES: [&str; 4] = ["naru", "lb-", "ebpf-toolchain", "xtask"];
+/// The name prefixes of this workspace's packages.
+const WORKSPACE_PACKAGE_PREFIXES: [&str; 4] = ["naru", "lb-", "ebpf-toolchain", "xtask"];
 
-/// Returns a directory with `COMMIT/naru` for each release. Builds those that are not cached.
-pub(super) fn programs() -> Result<PathBuf> {
-    let cache = host::cache()?.join("releases");
-    for commit in RELEASES {
-        let program = cache.join(commit).join("naru");
-        if !program.is_file() {
-            build(commit, &program).with_context(|| format!("cannot build release {commit}"))?;
+/// Returns a directory that contains `COMMIT/naru` for each release. Builds the releases that are
+/// not cached.
+pub(super) fn ensure_binaries() -> Result<PathBuf> {
+    let cache = host::cache_dir()?.join("releases");
+    for commit in RELEASE_COMMITS {
+        let binary = cache.join(commit).join("naru");
+        if !binary.is_file() {
+            build_release(commit, &binary)
+                .with_context(|| format!("cannot build release {commit}"))?;
         }
     }
     Ok(cache)
 }
 
-fn build(commit: &str, program: &Path) -> Result<()> {
+fn build_release(commit: &str, binary: &Path) -> Result<()> {
     println!("building release {commit}, once");
-    // Outside of the workspace, whose Cargo.toml and .cargo must not apply to the release.
-    let scratch = program.with_file_name(format!("build-{}", std::process::id()));
-    let built = build_in(commit, &scratch).and_then(|built| files::rename(&built, program));
-    built.and(files::remove(&scratch))
+    // Builds outside the workspace, so that its Cargo.toml and .cargo do not apply to the release.
+    let scratch = binary.with_file_name(format!("build-{}", std::process::id()));
+    let built =
+        build_in_scratch_dir(commit, &scratch).and_then(|built| files::rename(&built, binary));
+    built.and(files::remove_dir_all(&scratch))
 }
 
-fn build_in(commit: &str, scratch: &Path) -> Result<PathBuf> {
-    files::make(scratch)?;
+fn build_in_scratch_dir(commit: &str, scratch: &Path) -> Result<PathBuf> {
+    files::create_dir_all(scratch)?;
     let archive = scratch.join("source.tar");
     let mut git = Command::new("git");
-    git.current_dir(host::root());
+    git.current_dir(host::workspace_root());
     git.args(["archive", commit, "--output"]).arg(&archive);
-    host::status(&mut git).context("a shallow clone needs `git fetch --unshallow`")?;
-    host::status(
+    host::run_command(&mut git).context("a shallow clone needs `git fetch --unshallow`")?;
+    host::run_command(
         Command::new("tar")
             .current_dir(scratch)
             .arg("-xf")
@@ -57,45 +61,54 @@ fn build_in(commit: &str, scratch: &Path) -> Result<PathBuf> {
     )?;
 
     let target = scratch.join("target");
-    copy_dependencies(&host::target(), &target)?;
-    let mut cargo = host::cargo("build");
+    copy_dependencies(&host::target_dir(), &target)?;
+    let mut cargo = host::cargo_command("build");
     cargo.current_dir(scratch).env("CARGO_TARGET_DIR", &target);
     cargo.env("CARGO_INCREMENTAL", "0");
     cargo.args(["--locked", "--workspace", "--bin", "naru"]);
-    cargo.args(PROFILE.iter().flat_map(|setting| ["--config", setting]));
-    host::status(&mut cargo)?;
+    cargo.args(
+        DEV_PROFILE_SETTINGS
+            .iter()
+            .flat_map(|setting| ["--config", setting]),
+    );
+    host::run_command(&mut cargo)?;
     Ok(target.join("debug/naru"))
 }
 
-/// Copies the compiled dependencies into a new target directory.
+/// Copies the compiled third-party dependencies into a new target directory.
 ///
-/// Sharing the directory would be wrong: cargo gives a workspace's packages the same file names in
-/// every checkout, and would take today's code for the release's.
+/// The target directory cannot be shared: cargo gives workspace packages the same file names in
+/// every checkout, and would mistake the current code for the release's.
 fn copy_dependencies(from: &Path, to: &Path) -> Result<()> {
     for dir in [".fingerprint", "build", "deps"] {
         let (source, destination) = (from.join("debug").join(dir), to.join("debug").join(dir));
         if !source.is_dir() {
             continue;
         }
-        let mut paths = files::list(&source)?;
-        // Files without an extension in `deps` are test programs.
-        paths.retain(|path| !is_own(path) && (dir != "deps" || path.extension().is_some()));
-        files::make(&destination)?;
+        let mut paths = files::list_dir(&source)?;
+        // Files without an extension in `deps` are test binaries.
+        paths.retain(|path| {
+            !is_workspace_artifact(path) && (dir != "deps" || path.extension().is_some())
+        });
+        files::create_dir_all(&destination)?;
         for chunk in paths.chunks(500) {
             let mut copy = Command::new("cp");
             copy.args(["-a", "--reflink=auto", "-t"]).arg(&destination);
-            host::status(copy.args(chunk))?;
+            host::run_command(copy.args(chunk))?;
         }
     }
-    // The build script of the kernel program finds the target directory by this file.
+    // The eBPF build script locates the target directory by looking for this file.
     files::write(
         &to.join("CACHEDIR.TAG"),
         "Signature: 8a477f597d28d172789f06886806bc55\n",
     )
 }
 
-fn is_own(path: &Path) -> bool {
-    let name = files::name(path).replace('_', "-");
+fn is_workspace_artifact(path: &Path) -> bool {
+    let name = files::file_name(path).replace('_', "-");
     let name = name.strip_prefix("lib").unwrap_or(&name);
-    name.ends_with(".o") || OWN_PACKAGES.iter().any(|prefix| name.starts_with(prefix))
+    name.ends_with(".o")
+        || WORKSPACE_PACKAGE_PREFIXES
+            .iter()
+            .any(|prefix| name.starts_with(prefix))
 }

@@ -1,5 +1,5 @@
-//! Remembers what each tier has passed with, so that a run of everything repeats only what a change
-//! can have touched.
+//! Caches the inputs with which each tier last passed, so that `cargo xtask test` reruns only the
+//! tiers that a change can affect.
 
 use std::{fs, path::PathBuf, process::Command};
 
@@ -7,41 +7,45 @@ use anyhow::{Context, Result, bail};
 
 use super::{
     cargo_test,
-    results::{Count, Tally},
-    tier::{Tier, name},
+    results::{TestCounts, TestResults},
+    tier::{Tier, cli_name},
 };
 use crate::{files, host};
 
-/// Everything that a tier's result depends on, by digest: the programs that run, and the files that
-/// are read while they do.
-pub(super) struct Inputs {
+/// The SHA-256 digests of everything that a tier's result depends on: its binaries, and the
+/// non-Rust files that they may read.
+pub(super) struct TierInputs {
     digests: String,
-    /// Where those of the last success are.
-    path: PathBuf,
+    /// The file that stores the test counts and digests of the tier's last passing run.
+    cache_file: PathBuf,
 }
 
-// === impl Inputs ===
+// === impl TierInputs ===
 
-impl Inputs {
-    /// Gives `None` where the tier judges the sources, or where git cannot list them.
-    pub(super) fn of(tier: Tier) -> Result<Option<Self>> {
-        if tier.targets()?.is_empty() {
+impl TierInputs {
+    /// Builds the tier's binaries and hashes its inputs. Returns `None` if the tier has no test
+    /// binaries, as with `lint`, or if git cannot list the files.
+    pub(super) fn compute(tier: Tier) -> Result<Option<Self>> {
+        if tier.cargo_target_flags()?.is_empty() {
             return Ok(None);
         }
-        let listed = ["ls-files", "-co", "--exclude-standard", "--", ":!*.rs"];
+        let git_args = ["ls-files", "-co", "--exclude-standard", "--", ":!*.rs"];
         let mut git = Command::new("git");
-        let files = git.current_dir(host::root()).args(listed).output();
-        let Some(files) = files.ok().filter(|it| it.status.success()) else {
+        let files = git
+            .current_dir(host::workspace_root())
+            .args(git_args)
+            .output();
+        let Some(files) = files.ok().filter(|output| output.status.success()) else {
             return Ok(None);
         };
-        let mut paths = cargo_test::executables(tier)?;
-        if tier.runs_programs() {
-            let dir = host::programs()?;
-            paths.extend(["naru", "naru-lab", "xtask"].map(|it| dir.join(it)));
+        let mut paths = cargo_test::build_tier_binaries(tier)?;
+        if tier.needs_naru_binaries() {
+            let dir = host::build_debug_binaries()?;
+            paths.extend(["naru", "naru-lab", "xtask"].map(|name| dir.join(name)));
         }
-        // A file that is deleted and not yet committed is still listed.
+        // git still lists a file whose deletion has not been committed.
         let files = String::from_utf8_lossy(&files.stdout);
-        let files = files.lines().map(|file| host::root().join(file));
+        let files = files.lines().map(|file| host::workspace_root().join(file));
         paths.extend(files.filter(|path| path.is_file()));
         let sums = Command::new("sha256sum").args(paths).output();
         let sums = sums.context("cannot run sha256sum")?;
@@ -50,26 +54,28 @@ impl Inputs {
         }
         Ok(Some(Self {
             digests: String::from_utf8_lossy(&sums.stdout).into_owned(),
-            path: host::target().join("xtask/passed").join(name(&tier)),
+            cache_file: host::target_dir()
+                .join("xtask/passed")
+                .join(cli_name(&tier)),
         }))
     }
 
-    /// How many tests have passed with the same inputs, if all did.
-    pub(super) fn passed(&self) -> Option<Count> {
-        let text = fs::read_to_string(&self.path).ok()?;
-        let (count, digests) = text.split_once('\n')?;
-        let (passed, skipped) = count.split_once(' ')?;
-        let count = Count::new(passed.parse().ok()?, 0, skipped.parse().ok()?);
-        (digests == self.digests).then_some(count)
+    /// Returns the test counts of the last passing run, if that run had the same inputs.
+    pub(super) fn cached_counts(&self) -> Option<TestCounts> {
+        let text = fs::read_to_string(&self.cache_file).ok()?;
+        let (counts, digests) = text.split_once('\n')?;
+        let (passed, skipped) = counts.split_once(' ')?;
+        let counts = TestCounts::new(passed.parse().ok()?, 0, skipped.parse().ok()?);
+        (digests == self.digests).then_some(counts)
     }
 
-    /// Remembers a result in which nothing has failed.
-    pub(super) fn remember(&self, tally: &Tally) -> Result<()> {
-        let count = tally.count;
-        if count.failed > 0 {
+    /// Saves the digests and test counts, unless a test failed.
+    pub(super) fn save_if_passed(&self, results: &TestResults) -> Result<()> {
+        let counts = results.counts;
+        if counts.failed > 0 {
             return Ok(());
         }
-        let text = format!("{} {}\n{}", count.passed, count.skipped, self.digests);
-        files::write(&self.path, text)
+        let text = format!("{} {}\n{}", counts.passed, counts.skipped, self.digests);
+        files::write(&self.cache_file, text)
     }
 }

@@ -1,48 +1,55 @@
-//! A second chance for tests of real time: what fails while the machine is busy with
-//! something else is run once more alone, and told of either way.
+//! Retries timing-sensitive tests. A test that may have failed because the machine was busy runs
+//! once more on its own, and is reported whether or not it then passes.
 
-use super::results::{Count, Tally};
+use super::results::{TestCounts, TestResults};
 
-/// With more failures than these, it is not the machine.
-const MOST: usize = 3;
+/// The maximum number of failed tests that are retried. More failures are unlikely to be caused by
+/// machine load.
+const MAX_RETRIED_TESTS: usize = 3;
 
-// === impl Tally ===
+// === impl TestResults ===
 
-impl Tally {
-    /// The names of the tests to run again: all that failed, or none.
+impl TestResults {
+    /// Returns the names of all failed tests, or no names if the run should not be retried.
     ///
-    /// A program that crashed, or was not built, names no test, and has no second chance.
-    pub(super) fn unsteady(&self) -> Vec<&str> {
-        let names: Vec<_> = self.failures.iter().filter_map(|said| name(said)).collect();
-        if names.len() == self.count.failed as usize && names.len() <= MOST {
+    /// A run is not retried if too many tests failed, or if a failure has no test name, as after a
+    /// crash or a build error.
+    pub(super) fn tests_to_retry(&self) -> Vec<&str> {
+        let names: Vec<_> = self
+            .failure_outputs
+            .iter()
+            .filter_map(|output| failed_test_name(output))
+            .collect();
+        if names.len() == self.counts.failed as usize && names.len() <= MAX_RETRIED_TESTS {
             names
         } else {
             Vec::new()
         }
     }
 
-    /// The account of both runs, of which the second was of the failed tests alone.
-    pub(super) fn again(self, second: Self) -> Self {
-        let Count {
+    /// Merges in the results of retrying the failed tests. If all of them passed, they count as
+    /// passed and flaky. Otherwise the first run's results are returned unchanged.
+    pub(super) fn merge_retry(self, retry: Self) -> Self {
+        let TestCounts {
             passed,
             failed,
             skipped,
-        } = self.count;
-        if second.count.passed != failed || second.count.failed > 0 {
+        } = self.counts;
+        if retry.counts.passed != failed || retry.counts.failed > 0 {
             return self;
         }
         Self {
-            count: Count::new(passed + failed, 0, skipped),
-            failures: Vec::new(),
-            once: self.failures,
-            times: self.times,
+            counts: TestCounts::new(passed + failed, 0, skipped),
+            failure_outputs: Vec::new(),
+            flaky_outputs: self.failure_outputs,
+            durations: self.durations,
         }
     }
 }
 
-/// The test that said this, out of `---- name stdout ----`.
-fn name(said: &str) -> Option<&str> {
-    let line = said.lines().next()?.strip_prefix("---- ")?;
+/// Extracts the test name from the `---- name stdout ----` header of a failed test's output.
+fn failed_test_name(output: &str) -> Option<&str> {
+    let line = output.lines().next()?.strip_prefix("---- ")?;
     line.strip_suffix(" stdout ----")
 }
 
@@ -50,38 +57,46 @@ fn name(said: &str) -> Option<&str> {
 mod tests {
     use super::*;
 
-    fn tally(passed: u32, failed: &[&str]) -> Tally {
-        let said = |name: &&str| format!("---- {name} stdout ----\nno answer\n");
-        Tally {
-            count: Count::new(passed, failed.len() as u32, 1),
-            failures: failed.iter().map(said).collect(),
-            ..Tally::default()
+    fn test_results(passed: u32, failed: &[&str]) -> TestResults {
+        let failure_output = |name: &&str| format!("---- {name} stdout ----\nno answer\n");
+        TestResults {
+            counts: TestCounts::new(passed, failed.len() as u32, 1),
+            failure_outputs: failed.iter().map(failure_output).collect(),
+            ..TestResults::default()
         }
     }
 
     #[test]
-    fn a_test_that_passes_alone_has_passed_and_is_told_of() {
-        let first = tally(7, &["a::b", "c"]);
-        assert_eq!(first.unsteady(), ["a::b", "c"]);
-        let both = first.again(tally(2, &[]));
-        assert_eq!(both.count, Count::new(9, 0, 1));
-        assert!(both.failures.is_empty());
-        assert!(both.once[0].contains("a::b"), "{:?}", both.once);
+    fn test_that_passes_on_retry_counts_as_passed_and_is_reported_as_flaky() {
+        let first = test_results(7, &["a::b", "c"]);
+        assert_eq!(first.tests_to_retry(), ["a::b", "c"]);
+        let merged = first.merge_retry(test_results(2, &[]));
+        assert_eq!(merged.counts, TestCounts::new(9, 0, 1));
+        assert!(merged.failure_outputs.is_empty());
+        assert!(
+            merged.flaky_outputs[0].contains("a::b"),
+            "{:?}",
+            merged.flaky_outputs
+        );
     }
 
     #[test]
-    fn a_test_that_fails_twice_or_is_not_found_again_has_failed() {
-        let first = || tally(7, &["a::b", "c"]);
-        assert_eq!(first().again(tally(1, &["c"])), first());
-        assert_eq!(first().again(tally(1, &[])), first());
+    fn test_that_fails_again_or_is_missing_from_the_retry_stays_failed() {
+        let first = || test_results(7, &["a::b", "c"]);
+        assert_eq!(first().merge_retry(test_results(1, &["c"])), first());
+        assert_eq!(first().merge_retry(test_results(1, &[])), first());
     }
 
     #[test]
-    fn crashes_and_many_failures_have_no_second_chance() {
-        let mut crashed = tally(7, &["a"]);
-        crashed.count.failed += 1;
-        assert!(crashed.unsteady().is_empty());
-        assert!(tally(1, &["a", "b", "c", "d"]).unsteady().is_empty());
-        assert!(tally(1, &[]).unsteady().is_empty());
+    fn no_test_is_retried_after_a_crash_or_more_than_three_failures() {
+        let mut crashed = test_results(7, &["a"]);
+        crashed.counts.failed += 1;
+        assert!(crashed.tests_to_retry().is_empty());
+        assert!(
+            test_results(1, &["a", "b", "c", "d"])
+                .tests_to_retry()
+                .is_empty()
+        );
+        assert!(test_results(1, &[]).tests_to_retry().is_empty());
     }
 }

@@ -1,22 +1,24 @@
-//! How each tier runs.
+//! Runs each test tier with the privileges, environment and arguments that it needs.
 
 use std::{panic::resume_unwind, path::Path, thread};
 
 use anyhow::Result;
 
 use super::{
-    cargo_test::Run, cluster, fuzz, kernel, lint, releases, results::Tally, tier::Tier, vm,
+    cargo_test::CargoTest, cluster, fuzz, kernel, lint, releases, results::TestResults, tier::Tier,
+    vm,
 };
 use crate::host::{self, Privilege};
 
 impl Tier {
-    /// Why this tier cannot run on this machine, beyond what the set-up can mend.
-    pub(super) fn obstacle(self) -> Option<&'static str> {
+    /// Returns the reason why this machine cannot run the tier even with all prerequisites
+    /// installed, or `None` if it can.
+    pub(super) fn unsupported_reason(self) -> Option<&'static str> {
         match self {
             Self::Lint | Self::Unit | Self::Fuzz => None,
-            Self::Kernel | Self::Vm => kernel::obstacle(),
-            _ if host::privilege() == Privilege::None => {
-                Some("loading BPF programs needs root: run as root, or let sudo work")
+            Self::Kernel | Self::Vm => kernel::unsupported_reason(),
+            _ if host::detect_privilege() == Privilege::None => {
+                Some("loading BPF programs needs root: run as root, or enable sudo")
             }
             _ if !Path::new("/sys/kernel/btf/vmlinux").exists() => {
                 Some("this kernel has no BTF (CONFIG_DEBUG_INFO_BTF)")
@@ -25,49 +27,63 @@ impl Tier {
         }
     }
 
-    /// Runs the tier, its output passing through: with `all` its rarer cases too. `tail` goes to the
-    /// test programs.
-    pub(crate) fn run(self, all: bool, tail: &[String]) -> Result<Tally> {
+    /// Runs the tier and echoes its output. `all` includes the slow cases, and `test_args` is
+    /// passed to the test binaries.
+    pub(crate) fn run_tests(self, all: bool, test_args: &[String]) -> Result<TestResults> {
         match self {
-            Self::Lint => Ok(lint::all().into()),
-            Self::Unit => Run::of(self)?.libtest().execute(tail),
-            Self::Packet => Run::of(self)?.by_root().all(all).execute(tail),
-            Self::Model => model(all, tail),
-            Self::Lan => lan(all, tail),
+            Self::Lint => Ok(lint::run_all_checks().into()),
+            Self::Unit => CargoTest::for_tier(self)?
+                .with_test_durations()
+                .run_tests(test_args),
+            Self::Packet => CargoTest::for_tier(self)?
+                .with_root_privileges()
+                .with_all_cases(all)
+                .run_tests(test_args),
+            Self::Model => run_model_tier(all, test_args),
+            Self::Lan => run_lan_tier(all, test_args),
             Self::Browser => {
-                let programs = host::programs()?;
-                let mut run = Run::of(self)?.by_root().libtest();
-                run.programs(&programs);
-                run.execute(tail)
+                let bin_dir = host::build_debug_binaries()?;
+                let mut run = CargoTest::for_tier(self)?
+                    .with_root_privileges()
+                    .with_test_durations();
+                run.set_binary_dir(&bin_dir);
+                run.run_tests(test_args)
             }
-            Self::Cluster => cluster::run(tail),
-            Self::Conformance => cluster::conformance(tail),
-            Self::Gateway => cluster::gateway(tail),
+            Self::Cluster => cluster::run_cluster_tier(test_args),
+            Self::Conformance => cluster::run_conformance_tier(test_args),
+            Self::Gateway => cluster::run_gateway_tier(test_args),
             Self::Upgrade => {
-                let programs = host::programs()?;
-                let mut run = Run::of(self)?.by_root().libtest();
-                run.programs(&programs)
-                    .env("NARU_RELEASES", releases::programs()?);
-                // Starting agents keep the cores busy, which would disturb another test's gossip.
-                run.execute(&[&["--test-threads=1".to_owned()], tail].concat())
+                let bin_dir = host::build_debug_binaries()?;
+                let mut run = CargoTest::for_tier(self)?
+                    .with_root_privileges()
+                    .with_test_durations();
+                run.set_binary_dir(&bin_dir)
+                    .set_env("NARU_RELEASES", releases::ensure_binaries()?);
+                // Runs the tests serially: starting agents saturates the CPUs, which would delay
+                // another test's gossip.
+                run.run_tests(&[&["--test-threads=1".to_owned()], test_args].concat())
             }
-            Self::Fuzz => fuzz::tier().map(Into::into),
-            Self::Kernel => kernel::run(all, tail),
-            Self::Vm => vm::run(tail),
+            Self::Fuzz => fuzz::run_tier().map(Into::into),
+            Self::Kernel => kernel::run_tier(all, test_args),
+            Self::Vm => vm::run_tier(test_args),
         }
     }
 }
 
-/// Runs the programs of the tier `model` side by side: each keeps one core busy.
-fn model(all: bool, tail: &[String]) -> Result<Tally> {
+/// Runs the test binaries of the `model` tier in parallel, because each uses only one core.
+fn run_model_tier(all: bool, test_args: &[String]) -> Result<TestResults> {
     let run = |program| {
-        let run = Run::new(["--test", program]).by_root().all(all);
-        run.execute(tail)
+        let run = CargoTest::new(["--test", program])
+            .with_root_privileges()
+            .with_all_cases(all);
+        run.run_tests(test_args)
     };
     thread::scope(|scope| {
-        let programs = Tier::Model.named().iter();
-        let runs: Vec<_> = programs.map(|it| scope.spawn(move || run(it))).collect();
-        let mut total = Tally::default();
+        let programs = Tier::Model.listed_test_binaries().iter();
+        let runs: Vec<_> = programs
+            .map(|program| scope.spawn(move || run(program)))
+            .collect();
+        let mut total = TestResults::default();
         for run in runs {
             total += run.join().unwrap_or_else(|panic| resume_unwind(panic))?;
         }
@@ -75,30 +91,36 @@ fn model(all: bool, tail: &[String]) -> Result<Tally> {
     })
 }
 
-/// Runs the tier `lan`, and what failed in it once more: one test at a time, so that what then
-/// disturbs it is not another one.
-fn lan(all: bool, tail: &[String]) -> Result<Tally> {
-    let programs = host::programs()?;
-    let mut tail = tail.to_vec();
-    tail.extend(all.then(|| "--include-ignored".to_owned()));
-    if !tail.iter().any(|word| word.starts_with("--test-threads")) {
-        // A third of the time of each test passes waiting.
+/// Runs the `lan` tier, then retries its failed tests one at a time, so that other tests cannot
+/// disturb them.
+fn run_lan_tier(all: bool, test_args: &[String]) -> Result<TestResults> {
+    let bin_dir = host::build_debug_binaries()?;
+    let mut test_args = test_args.to_vec();
+    test_args.extend(all.then(|| "--include-ignored".to_owned()));
+    if !test_args
+        .iter()
+        .any(|arg| arg.starts_with("--test-threads"))
+    {
+        // Uses 1.5 threads per core, because each test spends a third of its time waiting.
         let threads = thread::available_parallelism().map_or(1, |cores| cores.get() * 3 / 2);
-        tail.push(format!("--test-threads={threads}"));
+        test_args.push(format!("--test-threads={threads}"));
     }
-    let run = |tail: &[String]| {
-        let mut run = Run::of(Tier::Lan)?.by_root().all(all).libtest();
-        run.programs(&programs);
-        run.execute(tail)
+    let run = |test_args: &[String]| {
+        let mut run = CargoTest::for_tier(Tier::Lan)?
+            .with_root_privileges()
+            .with_all_cases(all)
+            .with_test_durations();
+        run.set_binary_dir(&bin_dir);
+        run.run_tests(test_args)
     };
-    let first = run(&tail)?;
-    let unsteady = first.unsteady();
-    if unsteady.is_empty() {
+    let first = run(&test_args)?;
+    let to_retry = first.tests_to_retry();
+    if to_retry.is_empty() {
         return Ok(first);
     }
-    println!("\n==== tier lan, once more: {}", unsteady.join(", "));
-    let alone = ["--exact", "--test-threads=1", "--include-ignored"];
-    let alone = alone.into_iter().chain(unsteady).map(String::from);
-    let second = run(&alone.collect::<Vec<_>>())?;
-    Ok(first.again(second))
+    println!("\n==== tier lan, retrying: {}", to_retry.join(", "));
+    let retry_args = ["--exact", "--test-threads=1", "--include-ignored"];
+    let retry_args = retry_args.into_iter().chain(to_retry).map(String::from);
+    let retry = run(&retry_args.collect::<Vec<_>>())?;
+    Ok(first.merge_retry(retry))
 }

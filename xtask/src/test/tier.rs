@@ -1,48 +1,48 @@
-//! The tiers: what each is, what it takes, and its programs.
+//! Defines the test tiers with their time budgets, prerequisites and test binaries.
 
 use std::{path::Path, time::Duration};
 
 use anyhow::Result;
 use clap::ValueEnum;
 
-use crate::{files, host, setup::Need};
+use crate::{files, host, setup::Task};
 
-/// A group of tests that need the same of the machine.
+/// A group of tests that have the same requirements on the machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Tier {
-    /// Format, clippy, house rules, licences, advisories, documentation
+    /// Formatting, clippy, house rules, licences, security advisories and documentation
     Lint,
-    /// Everything that runs on the host alone, as an ordinary user
+    /// Unit and integration tests that need no root privileges
     Unit,
-    /// Packets through the kernel program with BPF_PROG_TEST_RUN
+    /// Single packets run through the eBPF program with BPF_PROG_TEST_RUN
     Packet,
-    /// Random packets and changes, against a model of what the kernel program promises
+    /// Random packets and configuration changes, checked against a model of the eBPF program
     Model,
-    /// Scenarios with real sockets in the lab
+    /// End-to-end scenarios with real sockets in a LAN of network namespaces
     Lan,
-    /// The status page in Chromium
+    /// Tests of the status page in Chromium
     Browser,
-    /// The agent beside a real control plane
+    /// Tests of the agent with a real Kubernetes control plane
     Cluster,
-    /// Kubernetes' own network tests, with Naru in the place of kube-proxy
+    /// Kubernetes' upstream network e2e tests, with Naru replacing kube-proxy
     Conformance,
-    /// The Gateway API in a cluster, and its conformance suite
+    /// Gateway API tests in a cluster, including the upstream conformance suite
     Gateway,
-    /// Upgrades from the released versions, and the way back
+    /// Upgrades from the released versions, and downgrades to them
     Upgrade,
-    /// Random input to the parsers, led by what of the code it reaches
+    /// Coverage-guided fuzzing of the parsers
     Fuzz,
-    /// The programs and real network cards, in virtual machines of several kernels
+    /// The eBPF programs and NIC drivers on several kernel versions, in virtual machines
     Kernel,
-    /// The testbed of vagrant/: nodes and a client as virtual machines, with the package
+    /// The Debian package on the testbed of vagrant/, with nodes and a client as virtual machines
     Vm,
 }
 
 // === impl Tier ===
 
 impl Tier {
-    /// Those that run where none is named.
-    pub(crate) const USUAL: [Self; 6] = [
+    /// The tiers that run if none is named on the command line.
+    pub(crate) const DEFAULT: [Self; 6] = [
         Self::Lint,
         Self::Unit,
         Self::Packet,
@@ -51,12 +51,12 @@ impl Tier {
         Self::Kernel,
     ];
 
-    /// Those that `--all` adds.
-    pub(super) const LONG: [Self; 2] = [Self::Vm, Self::Fuzz];
+    /// The slow tiers that `--all` adds to the default ones.
+    pub(super) const SLOW: [Self; 2] = [Self::Vm, Self::Fuzz];
 
-    /// How long the tier may take on two cores, its share of the build aside. One that takes
-    /// longer is told of, so that somebody makes it faster before the next one is.
-    pub(super) const fn budget(self) -> Duration {
+    /// Returns the time that the tier may take on two cores, excluding the build. The summary
+    /// reports a tier that exceeds it, so that slowdowns get fixed before they add up.
+    pub(super) const fn time_budget(self) -> Duration {
         Duration::from_secs(match self {
             Self::Lint => 190,
             Self::Unit => 60,
@@ -74,24 +74,24 @@ impl Tier {
         })
     }
 
-    /// What the set-up has to provide.
-    pub(super) const fn needs(self) -> &'static [Need] {
+    /// Returns the tasks whose prerequisites must be installed before the tier can run.
+    pub(super) const fn setup_tasks(self) -> &'static [Task] {
         match self {
-            Self::Lint => &[Need::Build, Need::Style, Need::Lint],
-            Self::Unit => &[Need::Build],
-            Self::Packet | Self::Model | Self::Lan | Self::Upgrade => &[Need::Build, Need::Lab],
-            Self::Browser => &[Need::Build, Need::Lab, Need::Browser],
+            Self::Lint => &[Task::Build, Task::Style, Task::Lint],
+            Self::Unit => &[Task::Build],
+            Self::Packet | Self::Model | Self::Lan | Self::Upgrade => &[Task::Build, Task::Lab],
+            Self::Browser => &[Task::Build, Task::Lab, Task::Browser],
             Self::Cluster | Self::Conformance | Self::Gateway => {
-                &[Need::Build, Need::Lab, Need::ControlPlane, Need::Image]
+                &[Task::Build, Task::Lab, Task::ControlPlane, Task::Image]
             }
-            Self::Fuzz => &[Need::Build, Need::Fuzz],
-            Self::Kernel => &[Need::Build, Need::Kernel],
-            Self::Vm => &[Need::Build, Need::Package, Need::Vm],
+            Self::Fuzz => &[Task::Build, Task::Fuzz],
+            Self::Kernel => &[Task::Build, Task::Kernel],
+            Self::Vm => &[Task::Build, Task::Package, Task::Vm],
         }
     }
 
-    /// Whether it runs the agent and the lab as programs of their own.
-    pub(super) fn runs_programs(self) -> bool {
+    /// Returns whether the tier starts `naru` and `naru-lab` as separate processes.
+    pub(super) fn needs_naru_binaries(self) -> bool {
         matches!(
             self,
             Self::Lan
@@ -104,11 +104,12 @@ impl Tier {
         )
     }
 
-    /// The test programs that are named here rather than found.
-    pub(super) const fn named(self) -> &'static [&'static str] {
+    /// Returns the names of the tier's test binaries. The list is empty for `unit` and `lan`, whose
+    /// binaries are discovered on disk, and for tiers without any.
+    pub(super) const fn listed_test_binaries(self) -> &'static [&'static str] {
         match self {
             Self::Packet => &["packet"],
-            // One long test each.
+            // Each binary contains one long test.
             Self::Model => &["model", "churn"],
             Self::Browser => &["browser"],
             Self::Cluster => &["cluster"],
@@ -121,16 +122,20 @@ impl Tier {
         }
     }
 
-    /// Cargo's words for the programs that the tier runs.
-    pub(super) fn targets(self) -> Result<Vec<String>> {
-        let mut words = Vec::new();
-        let mut programs: Vec<String> = self.named().iter().map(ToString::to_string).collect();
+    /// Returns the `cargo test` flags that select the tier's test binaries.
+    pub(super) fn cargo_target_flags(self) -> Result<Vec<String>> {
+        let mut flags = Vec::new();
+        let mut binaries: Vec<String> = self
+            .listed_test_binaries()
+            .iter()
+            .map(ToString::to_string)
+            .collect();
         if self == Self::Unit {
-            words = ["--lib", "--bins"].map(String::from).into();
-            // Those of all packages but `naru-tests`.
-            let mut packages = files::list(host::root())?;
+            flags = ["--lib", "--bins"].map(String::from).into();
+            // Adds the integration tests of every package except `naru-tests`.
+            let mut packages = files::list_dir(host::workspace_root())?;
             for parent in ["crates", "tests"] {
-                packages.extend(files::list(&host::root().join(parent))?);
+                packages.extend(files::list_dir(&host::workspace_root().join(parent))?);
             }
             for package in packages {
                 let dir = package.join("tests");
@@ -138,34 +143,39 @@ impl Tier {
                     && package.join("Cargo.toml").is_file()
                     && !package.ends_with("tests")
                 {
-                    programs.extend(programs_in(&dir)?);
+                    binaries.extend(find_test_binaries(&dir)?);
                 }
             }
         } else if self == Self::Lan {
-            // All but those of the other tiers, so that none is left out.
-            programs = programs_in(&host::root().join("tests/tests"))?;
-            let others = Self::value_variants().iter().flat_map(|it| it.named());
-            programs.retain(|name| !others.clone().any(|it| it == name));
+            // Takes every test binary that no other tier lists, so that a new one is never left
+            // out.
+            binaries = find_test_binaries(&host::workspace_root().join("tests/tests"))?;
+            let in_other_tiers = Self::value_variants()
+                .iter()
+                .flat_map(|tier| tier.listed_test_binaries());
+            binaries.retain(|name| !in_other_tiers.clone().any(|listed| listed == name));
         }
-        for program in programs {
-            words.extend(["--test".to_owned(), program]);
+        for binary in binaries {
+            flags.extend(["--test".to_owned(), binary]);
         }
-        Ok(words)
+        Ok(flags)
     }
 }
 
-/// The test programs in a directory: each is a file, or a directory with a main.rs.
-fn programs_in(dir: &Path) -> Result<Vec<String>> {
-    let mut paths = files::list(dir)?;
+/// Returns the names of the integration test binaries in `dir`: each `.rs` file, and each directory
+/// with a `main.rs`.
+fn find_test_binaries(dir: &Path) -> Result<Vec<String>> {
+    let mut paths = files::list_dir(dir)?;
     paths.retain(|path| {
-        path.extension().is_some_and(|end| end == "rs") || path.join("main.rs").is_file()
+        path.extension().is_some_and(|extension| extension == "rs")
+            || path.join("main.rs").is_file()
     });
     let names = paths.iter().map(|path| path.with_extension(""));
-    Ok(names.map(|path| files::name(&path)).collect())
+    Ok(names.map(|path| files::file_name(&path)).collect())
 }
 
-/// What a value is called on the command line.
-pub(super) fn name(value: &impl ValueEnum) -> String {
+/// Returns the name that an enum value has on the command line.
+pub(super) fn cli_name(value: &impl ValueEnum) -> String {
     let value = value.to_possible_value();
-    value.map_or_else(String::new, |it| it.get_name().to_owned())
+    value.map_or_else(String::new, |value| value.get_name().to_owned())
 }

@@ -1,37 +1,39 @@
-//! Which modules import each other. Of modules that do, none can be understood by itself.
+//! Detects import cycles between sibling modules. A module in such a cycle cannot be understood on
+//! its own.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Source, code};
+use super::{SourceFile, strip_comment_and_strings};
 
-/// A module by its names from the crate's root.
-type Module = Vec<String>;
+/// The path of a module, as segments relative to the crate root.
+type ModulePath = Vec<String>;
 
-/// Whom modules side by side import of each other.
-type Imports = BTreeMap<String, BTreeSet<String>>;
+/// The import graph among sibling modules: maps each module's name to the siblings that it imports.
+type ImportGraph = BTreeMap<String, BTreeSet<String>>;
 
-/// Modules side by side that import each other, a line for each such group.
-pub(super) fn cycles(sources: &[Source]) -> Vec<String> {
-    let mut crates: BTreeMap<String, BTreeMap<Module, &Source>> = BTreeMap::new();
+/// Returns one line for each group of sibling modules that form an import cycle.
+pub(super) fn find_cycles(sources: &[SourceFile]) -> Vec<String> {
+    let mut crates: BTreeMap<String, BTreeMap<ModulePath, &SourceFile>> = BTreeMap::new();
     for source in sources {
-        if let Some((root, module)) = place(&source.path) {
+        if let Some((root, module)) = locate_module(&source.path) {
             crates.entry(root).or_default().insert(module, source);
         }
     }
-    let mut found = Vec::new();
+    let mut cycles = Vec::new();
     for (root, modules) in &crates {
-        for (parent, names) in among(modules) {
+        for (parent, names) in find_cycles_in_crate(modules) {
             let names = names.join(", ");
-            found.push(format!("{root}{}: {names}", parent.join("/")));
+            cycles.push(format!("{root}{}: {names}", parent.join("/")));
         }
     }
-    found
+    cycles
 }
 
-/// The root of a file's crate, and its module there; none for tests.
-fn place(path: &str) -> Option<(String, Module)> {
+/// Returns the crate's source directory and the module path for a file. Returns `None` for tests
+/// and for files outside `src`.
+fn locate_module(path: &str) -> Option<(String, ModulePath)> {
     let (package, rest) = path.split_once("/src/")?;
-    let mut names: Module = rest
+    let mut names: ModulePath = rest
         .strip_suffix(".rs")?
         .split('/')
         .map(Into::into)
@@ -41,43 +43,51 @@ fn place(path: &str) -> Option<(String, Module)> {
         root += &format!("bin/{}/", names[1]);
         names.drain(..2);
     }
-    if names.iter().any(|it| it == "tests") {
+    if names.iter().any(|name| name == "tests") {
         return None;
     }
     if names
         .last()
-        .is_some_and(|it| ["lib", "main", "mod"].contains(&&**it))
+        .is_some_and(|name| ["lib", "main", "mod"].contains(&&**name))
     {
         names.pop();
     }
     Some((root, names))
 }
 
-/// The groups among a crate's modules, each with what it stands below.
-fn among(modules: &BTreeMap<Module, &Source>) -> Vec<(Module, Vec<String>)> {
-    // By what they stand below: who imports whom of the others there.
-    let mut imports: BTreeMap<&[String], Imports> = BTreeMap::new();
+/// Returns the import cycles in one crate, each as the parent module and the names of the children
+/// in the cycle.
+fn find_cycles_in_crate(
+    modules: &BTreeMap<ModulePath, &SourceFile>,
+) -> Vec<(ModulePath, Vec<String>)> {
+    // Holds one import graph per parent module, covering that module's children.
+    let mut imports: BTreeMap<&[String], ImportGraph> = BTreeMap::new();
     for (module, source) in modules {
-        for path in paths(module, source) {
-            // The module that a path leads to: the rest names what is in it.
+        for path in referenced_paths(module, source) {
+            // The longest prefix that names a module is the imported module. The remaining segments
+            // name an item in it.
             let len = (0..=path.len()).rev();
             let len = len
                 .into_iter()
                 .find(|&len| modules.contains_key(&path[..len]));
-            let to = &path[..len.unwrap_or_default()];
-            let common = module.iter().zip(to).take_while(|(a, b)| a == b).count();
-            if let (Some(one), Some(other)) = (module.get(common), to.get(common)) {
-                let beside = imports.entry(&module[..common]).or_default();
-                let known = beside.entry(one.clone()).or_default();
-                known.insert(other.clone());
+            let target = &path[..len.unwrap_or_default()];
+            let common = module
+                .iter()
+                .zip(target)
+                .take_while(|(a, b)| a == b)
+                .count();
+            if let (Some(importer), Some(imported)) = (module.get(common), target.get(common)) {
+                let siblings = imports.entry(&module[..common]).or_default();
+                let dependencies = siblings.entry(importer.clone()).or_default();
+                dependencies.insert(imported.clone());
             }
         }
     }
     let mut groups = BTreeSet::new();
     for (parent, imports) in imports {
         for name in imports.keys() {
-            let mut group = reached(name, &imports);
-            group.retain(|other| reached(other, &imports).contains(name));
+            let mut group = transitive_imports(name, &imports);
+            group.retain(|other| transitive_imports(other, &imports).contains(name));
             if !group.is_empty() {
                 groups.insert((parent.to_vec(), group.into_iter().collect()));
             }
@@ -86,48 +96,55 @@ fn among(modules: &BTreeMap<Module, &Source>) -> Vec<(Module, Vec<String>)> {
     groups.into_iter().collect()
 }
 
-/// Whom a module imports, and whom those do, and so on.
-fn reached(from: &str, imports: &Imports) -> BTreeSet<String> {
-    let (mut reached, mut next) = (BTreeSet::new(), vec![from]);
-    while let Some(name) = next.pop() {
-        let new = imports.get(name).into_iter().flatten();
-        next.extend(
-            new.filter(|it| reached.insert((*it).clone()))
-                .map(|it| &**it),
+/// Returns the modules that `from` imports directly or transitively.
+fn transitive_imports(from: &str, imports: &ImportGraph) -> BTreeSet<String> {
+    let (mut reached, mut pending) = (BTreeSet::new(), vec![from]);
+    while let Some(name) = pending.pop() {
+        let direct = imports.get(name).into_iter().flatten();
+        pending.extend(
+            direct
+                .filter(|imported| reached.insert((*imported).clone()))
+                .map(|imported| &**imported),
         );
     }
     reached
 }
 
-/// What a file names of its crate, from the root.
-fn paths(module: &[String], source: &Source) -> Vec<Module> {
-    let code: Vec<_> = source.untested().lines().map(code).collect();
+/// Returns the paths in a file's non-test code that start with `crate`, `self` or `super`, resolved
+/// relative to the crate root.
+fn referenced_paths(module: &[String], source: &SourceFile) -> Vec<ModulePath> {
+    let code: Vec<_> = source
+        .non_test_text()
+        .lines()
+        .map(strip_comment_and_strings)
+        .collect();
     let code = code.join("\n");
-    let (mut found, mut path) = (Vec::new(), Vec::new());
-    // What the trees of an import begin with that are still open.
-    let mut trees: Vec<Vec<&str>> = Vec::new();
-    let mut before = "";
-    for word in words(&code) {
-        let is_name = word.starts_with(|it: char| it.is_alphanumeric() || it == '_');
-        let begins = ["crate", "self", "super"].contains(&word);
-        if word == "{" && before == "::" && !path.is_empty() {
-            trees.push(path.clone());
-        } else if is_name && (!path.is_empty() && (before == "::" || !trees.is_empty())) {
-            path.push(word);
-        } else if word != "::" {
-            found.push(std::mem::take(&mut path));
-            match word {
-                "}" => drop(trees.pop()),
-                "," => path = trees.last().cloned().unwrap_or_default(),
-                _ if begins => path.push(word),
+    let (mut paths, mut path) = (Vec::new(), Vec::new());
+    // A stack of the path prefixes of the `use` groups whose braces are still open.
+    let mut open_groups: Vec<Vec<&str>> = Vec::new();
+    let mut previous = "";
+    for token in tokenize(&code) {
+        let is_name =
+            token.starts_with(|character: char| character.is_alphanumeric() || character == '_');
+        let starts_path = ["crate", "self", "super"].contains(&token);
+        if token == "{" && previous == "::" && !path.is_empty() {
+            open_groups.push(path.clone());
+        } else if is_name && (!path.is_empty() && (previous == "::" || !open_groups.is_empty())) {
+            path.push(token);
+        } else if token != "::" {
+            paths.push(std::mem::take(&mut path));
+            match token {
+                "}" => drop(open_groups.pop()),
+                "," => path = open_groups.last().cloned().unwrap_or_default(),
+                _ if starts_path => path.push(token),
                 _ => {}
             }
         }
-        before = word;
+        previous = token;
     }
     let absolute = |path: Vec<&str>| {
         let mut base = match path.first() {
-            Some(&"crate") => Module::new(),
+            Some(&"crate") => ModulePath::new(),
             _ => module.to_vec(),
         };
         for name in path {
@@ -139,64 +156,64 @@ fn paths(module: &[String], source: &Source) -> Vec<Module> {
         }
         base
     };
-    found.retain(|path| !path.is_empty());
-    found.into_iter().map(absolute).collect()
+    paths.retain(|path| !path.is_empty());
+    paths.into_iter().map(absolute).collect()
 }
 
-/// Names, `::`, and all else character by character.
-fn words(code: &str) -> Vec<&str> {
-    let mut words = Vec::new();
+/// Splits code into tokens: identifiers, `::`, and single characters for everything else.
+fn tokenize(code: &str) -> Vec<&str> {
+    let mut tokens = Vec::new();
     let mut rest = code.trim_start();
     while let Some(first) = rest.chars().next() {
-        let name = rest
-            .find(|it: char| !it.is_alphanumeric() && it != '_')
+        let name_len = rest
+            .find(|character: char| !character.is_alphanumeric() && character != '_')
             .unwrap_or(rest.len());
-        let len = match name {
+        let len = match name_len {
             0 if rest.starts_with("::") => 2,
             0 => first.len_utf8(),
             len => len,
         };
-        let (word, after) = rest.split_at(len);
-        words.push(word);
+        let (token, after) = rest.split_at(len);
+        tokens.push(token);
         rest = after.trim_start();
     }
-    words
+    tokens
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn found(files: &[(&str, &str)]) -> Vec<String> {
-        let sources = files.iter().map(|(path, text)| Source {
+    fn cycles_in(files: &[(&str, &str)]) -> Vec<String> {
+        let sources = files.iter().map(|(path, text)| SourceFile {
             path: (*path).to_owned(),
             text: (*text).to_owned(),
         });
-        cycles(&sources.collect::<Vec<_>>())
+        find_cycles(&sources.collect::<Vec<_>>())
     }
 
     #[test]
-    fn modules_side_by_side_import_each_other_or_not() {
+    fn sibling_modules_are_reported_only_if_they_import_each_other() {
         let a = ("tests/lab/src/a.rs", "use crate::b::{self, B};");
         assert_eq!(
-            found(&[a, ("tests/lab/src/b/mod.rs", "use std::fmt;")]),
+            cycles_in(&[a, ("tests/lab/src/b/mod.rs", "use std::fmt;")]),
             [""; 0]
         );
         let by_use = ("tests/lab/src/b/c.rs", "use super::super::{a::A};");
         assert_eq!(
-            found(&[a, ("tests/lab/src/b/mod.rs", "mod c;"), by_use]),
+            cycles_in(&[a, ("tests/lab/src/b/mod.rs", "mod c;"), by_use]),
             ["tests/lab/src/: a, b"]
         );
         let by_path = ("tests/lab/src/b.rs", "fn f() { crate::a::g() }");
-        assert_eq!(found(&[a, by_path]), ["tests/lab/src/: a, b"]);
+        assert_eq!(cycles_in(&[a, by_path]), ["tests/lab/src/: a, b"]);
     }
 
     #[test]
-    fn a_module_and_what_is_in_it_may_know_each_other() {
+    fn imports_between_a_parent_module_and_its_child_are_not_a_cycle() {
         let files = [
             ("tests/lab/src/a/mod.rs", "mod b; use b::B; use self::b::C;"),
             ("tests/lab/src/a/b.rs", "use super::A;"),
         ];
-        assert_eq!(found(&files), [""; 0]);
+        assert_eq!(cycles_in(&files), [""; 0]);
     }
 }

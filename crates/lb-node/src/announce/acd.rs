@@ -1,5 +1,5 @@
-//! Whether a station has an address already: address conflict detection (RFC 5227), for IPv6 with the
-//! messages of duplicate address detection (RFC 4862).
+//! Checks whether another host already has an address: address conflict detection (RFC 5227) for
+//! IPv4, and duplicate address detection messages (RFC 4862) for IPv6.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,70 +10,80 @@ use std::{
 
 use tokio::{task::JoinSet, time::timeout};
 
-use super::{Claims, discovery::Protocol, prober::Prober, supervisor::carries};
+use super::{Claims, discovery::NeighbourProtocol, prober::Prober, supervisor::check_announceable};
 use crate::net::{Link, Mac};
 
-/// How often each address is asked for: a frame may be lost.
-const ROUNDS: usize = 3;
-/// How long to listen after each round. The RFC takes seconds, for hosts on slow links.
-const ROUND: Duration = Duration::from_millis(100);
+/// The number of probes per address. There are several because a frame may be lost.
+const PROBE_ROUNDS: usize = 3;
+/// The time to wait for replies after each round of probes. The RFC waits for seconds, to allow for
+/// slow links.
+const ROUND_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Asks on these interfaces who has the addresses; gives the stations that answer.
-pub async fn stations(asked: &Claims, links: &BTreeMap<u32, Link>) -> BTreeMap<IpAddr, Mac> {
-    let own: BTreeSet<Mac> = links.values().filter_map(|link| link.mac).collect();
-    let interfaces: BTreeSet<u32> = asked.values().flatten().copied().collect();
+/// Probes for each address on its interfaces. Returns the addresses that another host answers for,
+/// each with that host's MAC address.
+pub async fn probe_for_conflicts(
+    candidates: &Claims,
+    links: &BTreeMap<u32, Link>,
+) -> BTreeMap<IpAddr, Mac> {
+    let own_macs: BTreeSet<Mac> = links.values().filter_map(|link| link.mac).collect();
+    let interfaces: BTreeSet<u32> = candidates.values().flatten().copied().collect();
     let mut tasks = JoinSet::new();
     for link in interfaces.iter().filter_map(|index| links.get(index)) {
-        let here = asked.iter().filter(|(ip, on)| {
-            on.contains(&link.index) && carries(links, link.index, **ip).is_ok()
+        let link_addresses = candidates.iter().filter(|(ip, ifindices)| {
+            ifindices.contains(&link.index) && check_announceable(links, link.index, **ip).is_ok()
         });
-        let here = here.map(|(ip, _)| *ip);
-        let (v4, v6): (Vec<_>, Vec<_>) = here.partition(IpAddr::is_ipv4);
-        for (protocol, asked) in [(Protocol::Arp, v4), (Protocol::Ndp, v6)] {
-            tasks.spawn(on_link(protocol, asked, link.clone(), own.clone()));
+        let link_addresses = link_addresses.map(|(ip, _)| *ip);
+        let (v4, v6): (Vec<_>, Vec<_>) = link_addresses.partition(IpAddr::is_ipv4);
+        for (protocol, addresses) in [(NeighbourProtocol::Arp, v4), (NeighbourProtocol::Ndp, v6)] {
+            tasks.spawn(probe_on_link(
+                protocol,
+                addresses,
+                link.clone(),
+                own_macs.clone(),
+            ));
         }
     }
-    let mut found = BTreeMap::new();
+    let mut conflicts = BTreeMap::new();
     while let Some(outcome) = tasks.join_next().await {
         match outcome {
-            Ok(Ok(stations)) => found.extend(stations),
-            // Nor can anything be announced there; the announcer says why.
-            Ok(Err(error)) => tracing::debug!(%error, "not asked who has an address"),
-            Err(error) => tracing::error!(%error, "asking who has an address"),
+            Ok(Ok(link_conflicts)) => conflicts.extend(link_conflicts),
+            // Announcing would fail on this interface too, and the announcer reports the reason.
+            Ok(Err(error)) => tracing::debug!(%error, "cannot probe for address conflicts"),
+            Err(error) => tracing::error!(%error, "the address conflict probe task failed"),
         }
     }
-    found
+    conflicts
 }
 
-async fn on_link(
-    protocol: Protocol,
-    asked: Vec<IpAddr>,
+async fn probe_on_link(
+    protocol: NeighbourProtocol,
+    addresses: Vec<IpAddr>,
     link: Link,
-    own: BTreeSet<Mac>,
+    own_macs: BTreeSet<Mac>,
 ) -> io::Result<BTreeMap<IpAddr, Mac>> {
-    let mut found = BTreeMap::new();
-    if asked.is_empty() {
-        return Ok(found);
+    let mut conflicts = BTreeMap::new();
+    if addresses.is_empty() {
+        return Ok(conflicts);
     }
     let prober = Prober::open(&link, protocol)?;
-    for _ in 0..ROUNDS {
-        for vip in asked.iter().filter(|it| !found.contains_key(*it)) {
+    for _ in 0..PROBE_ROUNDS {
+        for vip in addresses.iter().filter(|ip| !conflicts.contains_key(*ip)) {
             prober.send_probe(*vip, None)?;
         }
         let listen = async {
-            while found.len() < asked.len() {
+            while conflicts.len() < addresses.len() {
                 let (sender, ip) = prober.receive_reply().await?;
-                if asked.contains(&ip) && !own.contains(&sender) {
-                    found.insert(ip, sender);
+                if addresses.contains(&ip) && !own_macs.contains(&sender) {
+                    conflicts.insert(ip, sender);
                 }
             }
             Ok::<_, io::Error>(())
         };
-        match timeout(ROUND, listen).await {
+        match timeout(ROUND_TIMEOUT, listen).await {
             Ok(Ok(())) => break,
             Ok(Err(error)) => return Err(error),
             Err(_) => {}
         }
     }
-    Ok(found)
+    Ok(conflicts)
 }

@@ -1,47 +1,47 @@
-//! When a newly claimed address is announced: at once, then every 1.1 s for 5 s.
+//! The schedule for announcing a newly claimed address: immediately, and then every 1.1 s for 5 s.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Rounds in a burst, the first at once.
+/// The number of announcement rounds in a burst. The first is sent immediately.
 const ROUNDS: u8 = 5;
-/// Between rounds. Over a second, since switches and hosts that limit how often
-/// they learn do so by the second.
+/// The time between rounds. It exceeds one second, because switches and hosts rate-limit address
+/// learning per second.
 const INTERVAL: Duration = Duration::from_millis(1100);
-/// How long to wait where the socket's buffer is full.
-const CONGESTION: Duration = Duration::from_millis(10);
+/// The delay before a retry when the socket's send buffer is full.
+const CONGESTION_BACKOFF: Duration = Duration::from_millis(10);
 
-/// The announcements of one address that are still to be made.
+/// The schedule of the remaining announcements for one address.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Burst {
-    left: u8,
-    due: Instant,
+pub(super) struct AnnouncementBurst {
+    rounds_left: u8,
+    next_due: Instant,
 }
 
-impl Burst {
-    /// All rounds, the first one now.
+impl AnnouncementBurst {
+    /// Starts a burst whose first round is due at `now`.
     pub(super) fn new(now: Instant) -> Self {
         Self {
-            left: ROUNDS,
-            due: now,
+            rounds_left: ROUNDS,
+            next_due: now,
         }
     }
 
-    /// When the next round is due; `None` when all are made.
-    pub(super) fn due(&self) -> Option<Instant> {
-        (self.left > 0).then_some(self.due)
+    /// Returns the time of the next round, or `None` if all rounds have been sent.
+    pub(super) fn next_due(&self) -> Option<Instant> {
+        (self.rounds_left > 0).then_some(self.next_due)
     }
 
-    /// A round was made.
+    /// Records that a round was sent, and schedules the next one.
     pub(super) fn advance(&mut self) {
-        self.left = self.left.saturating_sub(1);
-        self.due += INTERVAL;
+        self.rounds_left = self.rounds_left.saturating_sub(1);
+        self.next_due += INTERVAL;
     }
 
-    /// The round could not be made now, but soon.
+    /// Reschedules a round that could not be sent, to retry it shortly.
     pub(super) fn postpone(&mut self, now: Instant) {
-        self.due = now + CONGESTION;
+        self.next_due = now + CONGESTION_BACKOFF;
     }
 }
 
@@ -50,11 +50,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn five_rounds_within_five_seconds() {
+    fn a_burst_sends_five_rounds_within_five_seconds() {
         let start = Instant::now();
-        let mut burst = Burst::new(start);
+        let mut burst = AnnouncementBurst::new(start);
         let mut rounds = vec![];
-        while let Some(due) = burst.due() {
+        while let Some(due) = burst.next_due() {
             rounds.push((due - start).as_millis());
             burst.advance();
         }
@@ -64,11 +64,11 @@ mod tests {
     #[test]
     fn a_postponed_round_is_not_lost() {
         let start = Instant::now();
-        let mut burst = Burst::new(start);
+        let mut burst = AnnouncementBurst::new(start);
         burst.postpone(start);
-        assert_eq!(burst.due(), Some(start + CONGESTION));
+        assert_eq!(burst.next_due(), Some(start + CONGESTION_BACKOFF));
         let mut rounds = 0;
-        while burst.due().is_some() {
+        while burst.next_due().is_some() {
             rounds += 1;
             burst.advance();
         }

@@ -1,8 +1,8 @@
-//! What claiming an address on a link takes beside answering for it, whatever the
-//! protocol: ARP (RFC 826) does it for IPv4, neighbour discovery (RFC 4861) for IPv6.
+//! A common interface to ARP (RFC 826) for IPv4 and neighbour discovery (RFC 4861) for IPv6, for
+//! probing and announcing addresses.
 //!
-//! Pure: whole Ethernet frames in, whole Ethernet frames out. Sockets, timing and what is
-//! claimed belong to [`super::speaker`].
+//! This module only builds and parses Ethernet frames. Sockets, timing and claims are handled in
+//! [`super::speaker`].
 
 use std::net::IpAddr;
 
@@ -12,23 +12,23 @@ use socket2::SockFilter;
 use super::{SkipReason, arp, ndp};
 use crate::net::{Link, Mac};
 
-/// A protocol that finds the station behind an address.
+/// A protocol that resolves an IP address to a MAC address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Protocol {
+pub(super) enum NeighbourProtocol {
     Arp,
     Ndp,
 }
 
-impl Protocol {
-    /// The one for an address.
-    pub(super) fn of(vip: IpAddr) -> Self {
+impl NeighbourProtocol {
+    /// Returns ARP for an IPv4 address and NDP for an IPv6 address.
+    pub(super) fn for_address(vip: IpAddr) -> Self {
         match vip {
             IpAddr::V4(_) => Self::Arp,
             IpAddr::V6(_) => Self::Ndp,
         }
     }
 
-    /// What it calls itself in logs.
+    /// Returns the protocol's name for logs.
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Arp => "ARP",
@@ -36,17 +36,17 @@ impl Protocol {
         }
     }
 
-    /// The Ethernet type of its frames, in host order, and which frames of that type are its own,
-    /// for packet(7); all where it is empty.
-    pub(super) fn frames(self) -> (u16, &'static [SockFilter]) {
+    /// Returns the EtherType (in host byte order) and the socket filter for the protocol's packet
+    /// socket. An empty filter accepts all frames of that type.
+    pub(super) fn socket_params(self) -> (u16, &'static [SockFilter]) {
         match self {
             Self::Arp => (EtherType::ARP.0, &[]),
             Self::Ndp => (EtherType::IPV6.0, &ndp::FILTER),
         }
     }
 
-    /// Why it cannot work on this interface, beyond what holds for all protocols.
-    pub(super) fn refuses(self, link: &Link) -> Option<SkipReason> {
+    /// Returns the reason why the link's flags rule out this protocol, if they do.
+    pub(super) fn unsupported_reason(self, link: &Link) -> Option<SkipReason> {
         match self {
             _ if link.noarp => Some(SkipReason::NoArp),
             Self::Arp if !link.broadcast => Some(SkipReason::NoBroadcast),
@@ -55,31 +55,33 @@ impl Protocol {
         }
     }
 
-    /// Reads a frame that an interface with this address has received: the station that speaks, by
-    /// what the protocol says and not the Ethernet header, and the address that it says is its own.
-    /// `None` for what is none of its frames, malformed, or sent to another station, and for one
-    /// that says of no address whose it is.
-    pub(super) fn hear(self, own: Mac, frame: &[u8]) -> Option<(Mac, IpAddr)> {
+    /// Returns the MAC and IP address that the sender of a frame claims as its own. The MAC address
+    /// in the ARP or NDP payload takes precedence over the Ethernet header.
+    ///
+    /// Returns `None` if the frame belongs to another protocol, is malformed, is unicast to a MAC
+    /// address other than `own_mac`, or claims no address.
+    pub(super) fn parse_sender(self, own_mac: Mac, frame: &[u8]) -> Option<(Mac, IpAddr)> {
         match self {
-            Self::Arp => arp::hear(own, frame).map(|(sender, ip)| (sender, ip.into())),
-            Self::Ndp => ndp::hear(own, frame).map(|(sender, ip)| (sender, ip.into())),
+            Self::Arp => arp::parse_sender(own_mac, frame).map(|(sender, ip)| (sender, ip.into())),
+            Self::Ndp => ndp::parse_sender(own_mac, frame).map(|(sender, ip)| (sender, ip.into())),
         }
     }
 }
 
-/// The frame that asks who has the address, from somebody who has none yet.
-pub(super) fn probe(own: Mac, vip: IpAddr) -> Vec<u8> {
+/// Builds a probe that asks whether any host has `vip`. The probe has no sender IP address.
+pub(super) fn build_probe(own_mac: Mac, vip: IpAddr) -> Vec<u8> {
     match vip {
-        IpAddr::V4(vip) => arp::probe(own, vip),
-        IpAddr::V6(vip) => ndp::probe(own, vip),
+        IpAddr::V4(vip) => arp::build_probe(own_mac, vip),
+        IpAddr::V6(vip) => ndp::build_probe(own_mac, vip),
     }
 }
 
-/// The frames of one round in which the address is announced, unasked.
-pub(super) fn announcement(own: Mac, vip: IpAddr) -> Vec<Vec<u8>> {
+/// Builds the frames of one announcement round: gratuitous ARP for IPv4, or an unsolicited
+/// neighbour advertisement for IPv6.
+pub(super) fn build_announcement(own_mac: Mac, vip: IpAddr) -> Vec<Vec<u8>> {
     match vip {
-        IpAddr::V4(vip) => arp::announcement(own, vip).into(),
-        IpAddr::V6(vip) => vec![ndp::announcement(own, vip)],
+        IpAddr::V4(vip) => arp::build_announcement(own_mac, vip).into(),
+        IpAddr::V6(vip) => vec![ndp::build_announcement(own_mac, vip)],
     }
 }
 

@@ -1,14 +1,17 @@
-//! Claims virtual IPs on the LAN: announces takeovers, joins the groups that questions go
-//! to, and hears who else claims an address. Answering is the kernel program's part.
+//! Announces virtual IPs on the LAN: sends gratuitous ARP and unsolicited neighbour advertisements,
+//! joins the solicited-node multicast groups, and detects address conflicts. ARP and NDP requests
+//! are answered by the kernel program.
 //!
-//! [`Announcer::set_claims`] says which address is claimed on which interface; one
-//! supervisor task keeps one speaker task for each interface and protocol that can carry
-//! them, through all that happens to interfaces. Only call it for addresses whose datapath
-//! is in place, and that the program answers for ([`crate::datapath::Datapath::set_claims`],
-//! with what [`answerable`] leaves of them): this module speaks, it does not verify.
+//! [`Announcer::set_claims`] sets the addresses that this node claims on each interface. A
+//! supervisor task runs one speaker task per usable interface and protocol, and follows link
+//! changes.
+//!
+//! This module does not verify its input. Claim only addresses whose datapath is ready and that the
+//! kernel program answers for ([`crate::datapath::Datapath::set_claims`], after
+//! [`filter_answerable_claims`]).
 //!
 //! ```text
-//! set_claims ─► claims ─┬─► supervisor (netlink events) ─► starts and stops
+//! set_claims ─► claims ─┬─► supervisor (netlink events) ─► starts and stops speakers
 //!                       └─► speaker per interface: frames ◄─► discovery (ARP, NDP)
 //! ```
 
@@ -31,89 +34,93 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use lb_common::ClaimCount;
+use lb_common::ArpNdpCounters;
 use tokio::{sync::watch, task::JoinHandle};
 
 pub(crate) use self::socket::LinkSocket;
-use self::status::Table;
+use self::status::StatusTable;
 pub use self::{
-    acd::stations,
-    monitor::{Departure, Monitor},
+    acd::probe_for_conflicts,
+    monitor::{AddressOwnerMonitor, OwnerChange},
     status::{AnnounceState, AnnounceStatus, SkipReason},
 };
-use crate::net::{Link, Mac, NetError, Network};
+use crate::net::{Link, Mac, NetError, NetlinkClient};
 
-/// What is claimed where: virtual IP → indices of interfaces.
+/// The VIPs that this node answers ARP or NDP for, each with the indices of the interfaces to
+/// answer on.
 pub type Claims = BTreeMap<IpAddr, BTreeSet<u32>>;
 
-/// What the program counted: virtual IP and index of the interface → questions and answers.
-pub type ClaimCounts = BTreeMap<(IpAddr, u32), ClaimCount>;
+/// The kernel program's counts of ARP and NDP requests and responses, by (VIP, interface index).
+pub type ClaimCounts = BTreeMap<(IpAddr, u32), ArpNdpCounters>;
 
-/// Whether an interface carries questions for an address.
+/// Whether an address can be announced on an interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Carries {
-    /// Its link is up.
-    Now,
-    /// Once its link is up.
-    Later,
-    /// It is of a kind that has no such questions.
-    Never,
+pub enum AnnounceAbility {
+    /// The interface supports announcing, and its link is up.
+    Ready,
+    /// The interface supports announcing, but its link is down.
+    LinkDown,
+    /// The interface does not exist, or cannot do ARP or NDP.
+    Unsupported,
 }
 
-impl Carries {
-    /// Of this interface and this address.
-    pub fn of(vip: IpAddr, interface: u32, links: &BTreeMap<u32, Link>) -> Self {
-        match supervisor::carries(links, interface, vip) {
-            Ok(()) => Self::Now,
-            Err(SkipReason::Down | SkipReason::NoCarrier) => Self::Later,
-            Err(_) => Self::Never,
+impl AnnounceAbility {
+    /// Checks whether `vip` can be announced on `interface`.
+    pub fn check(vip: IpAddr, interface: u32, links: &BTreeMap<u32, Link>) -> Self {
+        match supervisor::check_announceable(links, interface, vip) {
+            Ok(()) => Self::Ready,
+            Err(SkipReason::Down | SkipReason::NoCarrier) => Self::LinkDown,
+            Err(_) => Self::Unsupported,
         }
     }
 }
 
-/// The claims that may be answered for: on interfaces that can carry them. What a frame came
-/// in by says nothing of that: a port of a bridge, say, sees the bridge's.
-pub fn answerable(claims: &Claims, links: &BTreeMap<u32, Link>) -> Claims {
+/// Returns `claims` without the interfaces that cannot do ARP or NDP. The kernel program cannot
+/// decide this from the ingress interface: a bridge port, for example, also sees the bridge's
+/// frames.
+pub fn filter_answerable_claims(claims: &Claims, links: &BTreeMap<u32, Link>) -> Claims {
     let mut answerable = claims.clone();
     for (&vip, interfaces) in &mut answerable {
-        interfaces.retain(|&it| Carries::of(vip, it, links) != Carries::Never);
+        interfaces.retain(|&ifindex| {
+            AnnounceAbility::check(vip, ifindex, links) != AnnounceAbility::Unsupported
+        });
     }
     answerable
 }
 
-/// Speaks for the claimed addresses for as long as it lives.
+/// Announces the claimed addresses by ARP and NDP until it is dropped.
 pub struct Announcer {
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
     supervisor: JoinHandle<()>,
 }
 
-/// What the announcer's tasks have in common.
-struct Shared {
+/// The state that the announcer shares with its supervisor and speaker tasks.
+struct SharedState {
     claims: watch::Sender<Claims>,
-    table: Mutex<Table>,
+    status_table: Mutex<StatusTable>,
 }
 
 // === impl Announcer ===
 
 impl Announcer {
-    /// Starts it, claiming nothing yet. Its sockets are made in the network namespace
-    /// of the threads of the current tokio runtime.
+    /// Starts the announcer with no claims. Its sockets are created in the network namespace of the
+    /// current tokio runtime's threads.
     ///
     /// # Errors
-    /// Where changes of interfaces cannot be followed.
-    pub fn start(net: Network) -> Result<Self, NetError> {
-        let events = net.events()?;
-        let shared = Arc::new(Shared {
+    ///
+    /// Fails if the subscription to link changes cannot be opened.
+    pub fn start(netlink: NetlinkClient) -> Result<Self, NetError> {
+        let events = netlink.subscribe()?;
+        let shared = Arc::new(SharedState {
             claims: watch::Sender::new(Claims::new()),
-            table: Mutex::default(),
+            status_table: Mutex::default(),
         });
-        let supervisor = tokio::spawn(supervisor::run(Arc::clone(&shared), net, events));
+        let supervisor = tokio::spawn(supervisor::run(Arc::clone(&shared), netlink, events));
         Ok(Self { shared, supervisor })
     }
 
-    /// Replaces what is claimed. Pairs of address and interface that are new are
-    /// announced, those that stay go on undisturbed, and for those that are gone nothing
-    /// is sent any more once this has returned.
+    /// Replaces the claims. New (address, interface) pairs are announced, and existing pairs are
+    /// not affected. After this returns, nothing more is sent for removed pairs.
     pub fn set_claims(&self, claims: Claims) {
         self.shared.claims.send_if_modified(|current| {
             let modified = *current != claims;
@@ -121,40 +128,43 @@ impl Announcer {
             modified
         });
         let claims = self.shared.claims.borrow().clone();
-        self.shared.table().retain_counters(&claims);
+        self.shared.lock_status_table().retain_counters(&claims);
     }
 
-    /// Announces these once more, those of them that are claimed: somebody else has spoken for
-    /// them meanwhile.
-    pub fn repeat(&self, addresses: &BTreeSet<IpAddr>) {
+    /// Announces those of `addresses` that are claimed again. Use it after another host has
+    /// announced them.
+    pub fn reannounce(&self, addresses: &BTreeSet<IpAddr>) {
         if !addresses.is_empty() {
-            self.shared.table().repeat(addresses);
+            self.shared
+                .lock_status_table()
+                .request_reannouncement(addresses);
             self.shared.claims.send_modify(|_| {});
         }
     }
 
     /// Checks whether [`Self::take_conflicts`] would return anything.
     pub fn has_conflicts(&self) -> bool {
-        !self.shared.table().conflicts.is_empty()
+        !self.shared.lock_status_table().conflicts.is_empty()
     }
 
-    /// Returns the claimed addresses that another station has used since the last call.
+    /// Returns the claimed addresses that another host has used since the last call, each with that
+    /// host's MAC address.
     pub fn take_conflicts(&self) -> BTreeMap<IpAddr, Mac> {
-        std::mem::take(&mut self.shared.table().conflicts)
+        std::mem::take(&mut self.shared.lock_status_table().conflicts)
     }
 
-    /// Every claim, by address and interface, with what came of it, and what the program
-    /// counted.
+    /// Returns the state and counters of every claimed (address, interface) pair. `counts` holds
+    /// the kernel program's counters.
     pub fn status(&self, counts: &ClaimCounts) -> Vec<AnnounceStatus> {
         let claims = self.shared.claims.borrow().clone();
-        let table = self.shared.table();
+        let table = self.shared.lock_status_table();
         let pairs = claims
             .iter()
             .flat_map(|(vip, interfaces)| interfaces.iter().map(move |&index| (*vip, index)));
         pairs
             .map(|(vip, index)| {
                 let count = counts.get(&(vip, index)).copied().unwrap_or_default();
-                table.status(vip, index, count)
+                table.claim_status(vip, index, count)
             })
             .collect()
     }
@@ -162,16 +172,19 @@ impl Announcer {
 
 impl Drop for Announcer {
     fn drop(&mut self) {
-        // Its speakers end with it.
+        // Aborting the supervisor also stops its speakers.
         self.supervisor.abort();
     }
 }
 
-// === impl Shared ===
+// === impl SharedState ===
 
-impl Shared {
-    /// Plain data, valid whatever a panicking holder was doing.
-    fn table(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+impl SharedState {
+    /// Locks the status table. Poisoning is ignored, because the table is plain data that stays
+    /// valid after a panic.
+    fn lock_status_table(&self) -> MutexGuard<'_, StatusTable> {
+        self.status_table
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }

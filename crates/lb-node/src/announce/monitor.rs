@@ -1,7 +1,7 @@
-//! Notices within half a second that a station has stopped answering for an address.
+//! Detects within half a second that another host has stopped answering ARP or NDP for an address.
 //!
-//! MetalLB's speaker sends nothing when it stops, so it has to be polled. The probes are unicast
-//! while it answers, which keeps them away from the rest of the LAN.
+//! MetalLB's speaker sends nothing when it stops, so it must be polled. While it answers, the
+//! probes are unicast, which keeps them away from the rest of the LAN.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,66 +13,69 @@ use std::{
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use tokio::time::{Instant, sleep_until};
 
-use super::{discovery::Protocol, prober::Prober, supervisor::carries};
+use super::{discovery::NeighbourProtocol, prober::Prober, supervisor::check_announceable};
 use crate::net::{Link, Mac};
 
 /// The time between two probes for an address.
-const ROUND: Duration = Duration::from_millis(100);
+const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of unanswered probes after which an address counts as released.
-const MISSES: u8 = 4;
+const MAX_UNANSWERED_PROBES: u8 = 4;
 
 /// The reason why an address is no longer monitored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Departure {
-    /// No station answers for it.
+pub enum OwnerChange {
+    /// No host answers for the address any more.
     Released,
-    /// The station is silent, and another one answers.
+    /// The previous owner has stopped answering, and another host answers instead.
     Moved,
 }
 
-/// Polls stations for the addresses that they answer for.
+/// Polls other hosts by ARP or NDP, to detect when they stop answering for an address.
 #[derive(Default)]
-pub struct Monitor {
-    targets: BTreeMap<IpAddr, Target>,
-    probers: BTreeMap<(u32, Protocol), Prober>,
+pub struct AddressOwnerMonitor {
+    targets: BTreeMap<IpAddr, MonitoredAddress>,
+    probers: BTreeMap<(u32, NeighbourProtocol), Prober>,
     own_macs: BTreeSet<Mac>,
     next_round: Option<Instant>,
 }
 
-struct Target {
-    station: Mac,
-    /// Probes sent since the station's last reply.
-    unanswered: u8,
-    /// Whether another station has replied since then.
-    other_replied: bool,
+struct MonitoredAddress {
+    owner_mac: Mac,
+    /// The number of probes sent since the owner's last reply.
+    unanswered_probes: u8,
+    /// Whether another host has replied since the owner's last reply.
+    other_host_replied: bool,
 }
 
-impl Target {
-    const fn new(station: Mac) -> Self {
+impl MonitoredAddress {
+    const fn new(owner_mac: Mac) -> Self {
         Self {
-            station,
-            unanswered: 0,
-            other_replied: false,
+            owner_mac,
+            unanswered_probes: 0,
+            other_host_replied: false,
         }
     }
 }
 
-impl Monitor {
-    /// Replaces the monitored addresses. Those that stay keep their count of unanswered probes.
+impl AddressOwnerMonitor {
+    /// Replaces the monitored addresses. An address whose owner is unchanged keeps its count of
+    /// unanswered probes.
     pub fn set_targets(
         &mut self,
-        stations: &BTreeMap<IpAddr, Mac>,
+        owners: &BTreeMap<IpAddr, Mac>,
         interfaces: &BTreeSet<u32>,
         links: &BTreeMap<u32, Link>,
     ) {
         let targets = &mut self.targets;
-        targets.retain(|ip, target| stations.get(ip) == Some(&target.station));
+        targets.retain(|ip, target| owners.get(ip) == Some(&target.owner_mac));
         let mut needed = BTreeSet::new();
-        for (&ip, &station) in stations {
-            targets.entry(ip).or_insert(Target::new(station));
+        for (&ip, &owner_mac) in owners {
+            targets
+                .entry(ip)
+                .or_insert(MonitoredAddress::new(owner_mac));
             let usable = interfaces.iter().copied();
-            let usable = usable.filter(|&index| carries(links, index, ip).is_ok());
-            needed.extend(usable.map(|index| (index, Protocol::of(ip))));
+            let usable = usable.filter(|&index| check_announceable(links, index, ip).is_ok());
+            needed.extend(usable.map(|index| (index, NeighbourProtocol::for_address(ip))));
         }
         self.probers.retain(|key, _| needed.contains(key));
         needed.retain(|key| !self.probers.contains_key(key));
@@ -85,14 +88,14 @@ impl Monitor {
                 Err(error) => tracing::warn!("probing on {}: {error}", link.name),
             }
         }
-        if !stations.is_empty() {
+        if !owners.is_empty() {
             self.own_macs = links.values().filter_map(|link| link.mac).collect();
         }
     }
 
-    /// Waits until some addresses have lost their station, and stops monitoring them. Probes are
-    /// sent only while this is polled. Cancel safe.
-    pub async fn next_departures(&mut self) -> BTreeMap<IpAddr, Departure> {
+    /// Waits until the owners of some addresses stop answering, then returns those addresses and
+    /// stops monitoring them. Probes are sent only while this future is polled. Cancel safe.
+    pub async fn next_owner_changes(&mut self) -> BTreeMap<IpAddr, OwnerChange> {
         if self.targets.is_empty() {
             return std::future::pending().await;
         }
@@ -111,10 +114,10 @@ impl Monitor {
                     self.probers.remove(&key);
                 }
                 None => {
-                    let departures = self.take_departures();
-                    self.send_round();
-                    if !departures.is_empty() {
-                        return departures;
+                    let owner_changes = self.take_owner_changes();
+                    self.send_probe_round();
+                    if !owner_changes.is_empty() {
+                        return owner_changes;
                     }
                 }
             }
@@ -123,31 +126,35 @@ impl Monitor {
 
     fn record_reply(&mut self, sender: Mac, ip: IpAddr) {
         match self.targets.get_mut(&ip) {
-            Some(target) if target.station == sender => *target = Target::new(sender),
-            Some(target) => target.other_replied |= !self.own_macs.contains(&sender),
+            Some(target) if target.owner_mac == sender => *target = MonitoredAddress::new(sender),
+            Some(target) => target.other_host_replied |= !self.own_macs.contains(&sender),
             None => {}
         }
     }
 
-    fn take_departures(&mut self) -> BTreeMap<IpAddr, Departure> {
-        let silent = |_: &IpAddr, target: &mut Target| target.unanswered >= MISSES;
-        let departed = self.targets.extract_if(.., silent);
-        departed
-            .map(|(ip, target)| match target.other_replied {
-                true => (ip, Departure::Moved),
-                false => (ip, Departure::Released),
+    fn take_owner_changes(&mut self) -> BTreeMap<IpAddr, OwnerChange> {
+        let has_timed_out = |_: &IpAddr, target: &mut MonitoredAddress| {
+            target.unanswered_probes >= MAX_UNANSWERED_PROBES
+        };
+        let timed_out = self.targets.extract_if(.., has_timed_out);
+        timed_out
+            .map(|(ip, target)| match target.other_host_replied {
+                true => (ip, OwnerChange::Moved),
+                false => (ip, OwnerChange::Released),
             })
             .collect()
     }
 
-    fn send_round(&mut self) {
+    fn send_probe_round(&mut self) {
         // Counted from now: a stall of this process must not use up several rounds at once.
-        self.next_round = Some(Instant::now() + ROUND);
+        self.next_round = Some(Instant::now() + PROBE_INTERVAL);
         for (&ip, target) in &mut self.targets {
-            let unicast = (target.unanswered == 0).then_some(target.station);
-            target.unanswered += 1;
+            let unicast = (target.unanswered_probes == 0).then_some(target.owner_mac);
+            target.unanswered_probes += 1;
             let probers = self.probers.iter();
-            for (_, prober) in probers.filter(|((_, protocol), _)| *protocol == Protocol::of(ip)) {
+            for (_, prober) in
+                probers.filter(|((_, protocol), _)| *protocol == NeighbourProtocol::for_address(ip))
+            {
                 if let Err(error) = prober.send_probe(ip, unicast) {
                     tracing::debug!(%error, %ip, "sending a probe");
                 }

@@ -1,7 +1,7 @@
-//! Neighbour discovery for IPv6 over Ethernet: RFC 4861.
+//! Neighbour discovery for IPv6 over Ethernet (RFC 4861).
 //!
-//! Unlike MetalLB's, it needs no link-local address on the interface: what it sends
-//! comes from the claimed address itself.
+//! Unlike MetalLB, Naru needs no link-local address on the interface, because it sends
+//! advertisements from the claimed address itself.
 
 use std::net::Ipv6Addr;
 
@@ -12,21 +12,23 @@ use crate::net::Mac;
 
 const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
-/// Option: the link address of who sends a solicitation.
-const SOURCE_LINK: u8 = 1;
-/// Option: the link address of the target of an advertisement.
-const TARGET_LINK: u8 = 2;
-/// Flag of an advertisement: it replaces what the neighbours know.
-const OVERRIDE: u8 = 0x20;
-/// Hop limit that no router has touched: the sender is on this link.
-const ON_LINK: u8 = 255;
-/// All nodes on the link.
+/// The Source Link-Layer Address option: the MAC address of a solicitation's sender.
+const OPT_SOURCE_LINK_ADDR: u8 = 1;
+/// The Target Link-Layer Address option: the MAC address of an advertisement's target.
+const OPT_TARGET_LINK_ADDR: u8 = 2;
+/// The Override flag of an advertisement, which makes neighbours replace their cached MAC address.
+const OVERRIDE_FLAG: u8 = 0x20;
+/// Neighbour discovery packets must have hop limit 255, which proves that no router has forwarded
+/// them.
+const REQUIRED_HOP_LIMIT: u8 = 255;
+/// The link-local all-nodes multicast address.
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
-/// Octets of a message before its options: a word of flags or none, and the target.
-const FIXED: usize = 4 + 4 + 16;
+/// The length of a message before its options: the ICMPv6 header, a word of flags, and the target
+/// address.
+const FIXED_MESSAGE_LEN: usize = 4 + 4 + 16;
 
-/// ICMPv6 behind the Ethernet and IPv6 header, of the two types: a tap on all of IPv6
-/// would cost every packet a copy.
+/// A socket filter that accepts only neighbour solicitations and advertisements. Without it, every
+/// IPv6 packet would be copied to the socket.
 pub(super) const FILTER: [SockFilter; 7] = [
     // ldb [20]; jeq #58, else reject
     SockFilter::new(0x30, 0, 0, 20),
@@ -40,63 +42,90 @@ pub(super) const FILTER: [SockFilter; 7] = [
     SockFilter::new(0x06, 0, 0, u32::MAX),
 ];
 
-/// The solicited-node group (RFC 4291, section 2.7.1), to which questions for the address are
-/// sent: the interface has to join it.
-pub(super) fn group(vip: Ipv6Addr) -> Ipv6Addr {
+/// Returns the solicited-node multicast group of `vip` (RFC 4291, section 2.7.1). The interface
+/// must join it to receive solicitations for the address.
+pub(super) fn solicited_node_group(vip: Ipv6Addr) -> Ipv6Addr {
     let [.., a, b, c] = vip.octets();
     let [low, high] = [u16::from_be_bytes([b, c]), 0xff00 | u16::from(a)];
     Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, high, low)
 }
 
-/// See [`super::discovery::Protocol::hear`]. Who advertises an address says that it is his, and so
-/// does who solicits from it. Who only probes for one has none yet.
-pub(super) fn hear(own: Mac, frame: &[u8]) -> Option<(Mac, Ipv6Addr)> {
+/// Returns the MAC and IP address that the sender of an NDP frame claims: the target of an
+/// advertisement, or the source of a solicitation. A duplicate address detection probe claims no
+/// address. See [`super::discovery::NeighbourProtocol::parse_sender`].
+pub(super) fn parse_sender(own_mac: Mac, frame: &[u8]) -> Option<(Mac, Ipv6Addr)> {
     let (ethernet, rest) = Ethernet2Header::from_slice(frame).ok()?;
-    let to = Mac(ethernet.destination);
-    if ethernet.ether_type != EtherType::IPV6 || to.is_station() && to != own {
+    let destination = Mac(ethernet.destination);
+    if ethernet.ether_type != EtherType::IPV6 || destination.is_unicast() && destination != own_mac
+    {
         return None;
     }
     let (ip, rest) = Ipv6Header::from_slice(rest).ok()?;
     let message = rest.get(..usize::from(ip.payload_length))?;
-    if ip.next_header != IpNumber::IPV6_ICMP || ip.hop_limit != ON_LINK {
+    if ip.next_header != IpNumber::IPV6_ICMP || ip.hop_limit != REQUIRED_HOP_LIMIT {
         return None;
     }
-    let (fixed, options) = message.split_at_checked(FIXED)?;
+    let (fixed, options) = message.split_at_checked(FIXED_MESSAGE_LEN)?;
     let [kind, 0, _, _, _, _, _, _, target @ ..] = fixed else {
         return None;
     };
-    let (addr, link) = match *kind {
-        SOLICITATION => (ip.source_addr(), SOURCE_LINK),
-        ADVERTISEMENT => (<[u8; 16]>::try_from(target).ok()?.into(), TARGET_LINK),
+    let (addr, option_type) = match *kind {
+        SOLICITATION => (ip.source_addr(), OPT_SOURCE_LINK_ADDR),
+        ADVERTISEMENT => (
+            <[u8; 16]>::try_from(target).ok()?.into(),
+            OPT_TARGET_LINK_ADDR,
+        ),
         _ => return None,
     };
-    let sender = link_address(options, link)?.unwrap_or(Mac(ethernet.source));
-    (!addr.is_unspecified() && sender.is_station()).then_some((sender, addr))
+    let sender = find_link_addr_option(options, option_type)?.unwrap_or(Mac(ethernet.source));
+    (!addr.is_unspecified() && sender.is_unicast()).then_some((sender, addr))
 }
 
-/// A solicitation without a sender (RFC 4862, section 5.4.2), to the address's own group.
-pub(super) fn probe(own: Mac, vip: Ipv6Addr) -> Vec<u8> {
-    let nobody = Ipv6Addr::UNSPECIFIED;
-    frame(own, group(vip), nobody, SOLICITATION, 0, &vip.octets())
+/// Builds a duplicate address detection probe: a solicitation from the unspecified address to the
+/// solicited-node group of `vip` (RFC 4862, section 5.4.2).
+pub(super) fn build_probe(own_mac: Mac, vip: Ipv6Addr) -> Vec<u8> {
+    let no_sender = Ipv6Addr::UNSPECIFIED;
+    build_frame(
+        own_mac,
+        solicited_node_group(vip),
+        no_sender,
+        SOLICITATION,
+        0,
+        &vip.octets(),
+    )
 }
 
 /// Builds the solicitation of ordinary address resolution (RFC 4861, section 7.2.2).
-pub(super) fn solicitation(own: Mac, source: Ipv6Addr, target: Ipv6Addr) -> Vec<u8> {
-    let body = [&target.octets()[..], &[SOURCE_LINK, 1], &own.0].concat();
-    frame(own, group(target), source, SOLICITATION, 0, &body)
+pub(super) fn build_solicitation(own_mac: Mac, source: Ipv6Addr, target: Ipv6Addr) -> Vec<u8> {
+    let body = [&target.octets()[..], &[OPT_SOURCE_LINK_ADDR, 1], &own_mac.0].concat();
+    build_frame(
+        own_mac,
+        solicited_node_group(target),
+        source,
+        SOLICITATION,
+        0,
+        &body,
+    )
 }
 
-/// An unsolicited advertisement (RFC 4861, section 7.2.6) to all nodes.
-pub(super) fn announcement(own: Mac, vip: Ipv6Addr) -> Vec<u8> {
-    let body = [&vip.octets()[..], &[TARGET_LINK, 1], &own.0].concat();
-    frame(own, ALL_NODES, vip, ADVERTISEMENT, OVERRIDE, &body)
+/// Builds an unsolicited neighbour advertisement to all nodes (RFC 4861, section 7.2.6).
+pub(super) fn build_announcement(own_mac: Mac, vip: Ipv6Addr) -> Vec<u8> {
+    let body = [&vip.octets()[..], &[OPT_TARGET_LINK_ADDR, 1], &own_mac.0].concat();
+    build_frame(own_mac, ALL_NODES, vip, ADVERTISEMENT, OVERRIDE_FLAG, &body)
 }
 
-/// A message to a group.
-fn frame(own: Mac, to: Ipv6Addr, from: Ipv6Addr, type_u8: u8, flags: u8, body: &[u8]) -> Vec<u8> {
+/// Builds an Ethernet frame with an ICMPv6 message to the multicast address `to`.
+fn build_frame(
+    own_mac: Mac,
+    to: Ipv6Addr,
+    from: Ipv6Addr,
+    type_u8: u8,
+    flags: u8,
+    body: &[u8],
+) -> Vec<u8> {
     let [.., a, b, c, d] = to.octets();
     let ethernet = Ethernet2Header {
-        source: own.0,
+        source: own_mac.0,
         destination: [0x33, 0x33, a, b, c, d],
         ether_type: EtherType::IPV6,
     };
@@ -105,7 +134,8 @@ fn frame(own: Mac, to: Ipv6Addr, from: Ipv6Addr, type_u8: u8, flags: u8, body: &
         code_u8: 0,
         bytes5to8: [flags, 0, 0, 0],
     };
-    // So few octets never overflow the length in the checksum.
+    // This cannot fail, because the message is far too short to overflow the checksum's length
+    // field.
     let icmp = etherparse::Icmpv6Header::with_checksum(kind, from.octets(), to.octets(), body);
     let Ok(icmp) = icmp else {
         return Vec::new();
@@ -113,7 +143,7 @@ fn frame(own: Mac, to: Ipv6Addr, from: Ipv6Addr, type_u8: u8, flags: u8, body: &
     let ip = Ipv6Header {
         payload_length: (icmp.header_len() + body.len()) as u16,
         next_header: IpNumber::IPV6_ICMP,
-        hop_limit: ON_LINK,
+        hop_limit: REQUIRED_HOP_LIMIT,
         source: from.octets(),
         destination: to.octets(),
         ..Ipv6Header::default()
@@ -122,15 +152,15 @@ fn frame(own: Mac, to: Ipv6Addr, from: Ipv6Addr, type_u8: u8, flags: u8, body: &
     [&ethernet[..], &ip, &icmp, body].concat()
 }
 
-/// The link address in an option of that type, where there is one. `None` where the
-/// options are not what options are.
-fn link_address(mut options: &[u8], wanted: u8) -> Option<Option<Mac>> {
+/// Finds the MAC address in the NDP option of type `option_type`. Returns `Some(None)` if there is
+/// no such option, and `None` if the options are malformed.
+fn find_link_addr_option(mut options: &[u8], option_type: u8) -> Option<Option<Mac>> {
     let mut found = None;
     while let [kind, units, ..] = *options {
         let (option, rest) = options.split_at_checked(usize::from(units) * 8)?;
-        // A length of zero would go on for ever.
+        // Reject an option of length zero, which would cause an endless loop.
         let (_, body) = option.split_at_checked(2)?;
-        if kind == wanted {
+        if kind == option_type {
             found = Some(Mac(*body.first_chunk::<6>()?));
         }
         options = rest;

@@ -8,18 +8,18 @@ use std::{
 use nix::ifaddrs::getifaddrs;
 
 use super::{
-    discovery::{Protocol, probe},
+    discovery::{NeighbourProtocol, build_probe},
     ndp,
     socket::LinkSocket,
 };
 use crate::net::{Link, Mac};
 
-/// Larger than a frame of either protocol.
-const FRAME: usize = 512;
+/// The receive buffer size, which is larger than any ARP or NDP frame of interest.
+const FRAME_BUFFER_LEN: usize = 512;
 
-/// A packet socket for one protocol on one interface.
+/// A packet socket that sends ARP or NDP probes on one interface and receives the replies.
 pub(super) struct Prober {
-    protocol: Protocol,
+    protocol: NeighbourProtocol,
     mac: Mac,
     link_local: Option<Ipv6Addr>,
     socket: LinkSocket,
@@ -27,32 +27,33 @@ pub(super) struct Prober {
 
 impl Prober {
     /// Opens the socket. Needs CAP_NET_RAW.
-    pub(super) fn open(link: &Link, protocol: Protocol) -> io::Result<Self> {
+    pub(super) fn open(link: &Link, protocol: NeighbourProtocol) -> io::Result<Self> {
         let no_mac = || io::Error::other(format!("{} has no MAC address", link.name));
         Ok(Self {
             protocol,
             mac: link.mac.ok_or_else(no_mac)?,
             link_local: match protocol {
-                Protocol::Arp => None,
-                Protocol::Ndp => find_link_local(&link.name)?,
+                NeighbourProtocol::Arp => None,
+                NeighbourProtocol::Ndp => find_link_local(&link.name)?,
             },
-            socket: LinkSocket::open(&link.name, link.index, protocol.frames())?,
+            socket: LinkSocket::open(&link.name, link.index, protocol.socket_params())?,
         })
     }
 
-    /// Asks who has `ip`: only the station `unicast` if one is given, or else the whole link.
+    /// Sends a probe for `ip`: to the MAC address `unicast` if one is given, or else to the whole
+    /// link.
     pub(super) fn send_probe(&self, ip: IpAddr, unicast: Option<Mac>) -> io::Result<()> {
-        let mut frames = vec![probe(self.mac, ip)];
+        let mut frames = vec![build_probe(self.mac, ip)];
         // MetalLB's speaker ignores duplicate address detection, and answers only address resolution.
         if let (IpAddr::V6(ip), Some(source)) = (ip, self.link_local) {
-            frames.push(ndp::solicitation(self.mac, source, ip));
+            frames.push(ndp::build_solicitation(self.mac, source, ip));
         }
         for mut frame in frames {
             if let (Some(Mac(mac)), Some(destination)) = (unicast, frame.first_chunk_mut()) {
                 *destination = mac;
             }
             match self.socket.send(&frame) {
-                // The next round asks again.
+                // The next round repeats the probe.
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 sent => sent?,
             }
@@ -60,12 +61,13 @@ impl Prober {
         Ok(())
     }
 
-    /// Waits for a frame in which a station uses an address. Cancel safe.
+    /// Waits for a frame in which a host claims an address, and returns that host's MAC and IP
+    /// address. Cancel safe.
     pub(super) async fn receive_reply(&self) -> io::Result<(Mac, IpAddr)> {
-        let mut buffer = [0; FRAME];
+        let mut buffer = [0; FRAME_BUFFER_LEN];
         loop {
             let length = self.socket.receive(&mut buffer).await?;
-            if let Some(reply) = self.protocol.hear(self.mac, &buffer[..length]) {
+            if let Some(reply) = self.protocol.parse_sender(self.mac, &buffer[..length]) {
                 return Ok(reply);
             }
         }

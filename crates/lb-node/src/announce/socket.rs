@@ -1,4 +1,4 @@
-//! Whole Ethernet frames on one interface, through packet(7).
+//! Sends and receives raw Ethernet frames on one interface, through packet(7).
 
 use std::{io, os::fd::AsRawFd};
 
@@ -10,19 +10,19 @@ use nix::{
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 use tokio::io::unix::AsyncFd;
 
-/// PACKET_OTHERHOST of packet(7): for another station, or of a VLAN that this host
-/// does not know.
-const OTHER_HOST: u8 = 3;
+/// The packet type of packet(7) for a frame that is addressed to another host, or belongs to a VLAN
+/// that this host does not have.
+const PACKET_OTHERHOST: u8 = 3;
 
-/// A socket that sends and receives on one interface only.
+/// A raw packet socket that is bound to one interface.
 pub(crate) struct LinkSocket {
     fd: AsyncFd<Socket>,
-    index: u32,
+    ifindex: u32,
 }
 
 impl LinkSocket {
-    /// Opens it in the network namespace of the calling thread, for a protocol's frames on the
-    /// interface of that name and index. Needs CAP_NET_RAW.
+    /// Opens a socket for frames of `ether_type` that pass `filter`, on the given interface in the
+    /// calling thread's network namespace. Needs CAP_NET_RAW.
     pub(crate) fn open(
         name: &str,
         index: u32,
@@ -33,27 +33,27 @@ impl LinkSocket {
         if !filter.is_empty() {
             socket.attach_filter(filter)?;
         }
-        Self::bound(socket, name, index)
+        Self::bind_to_interface(socket, name, index)
     }
 
-    /// The same, which receives nothing.
-    pub(crate) fn sender(name: &str, index: u32) -> io::Result<Self> {
-        Self::bound(Socket::new(Domain::PACKET, Type::RAW, None)?, name, index)
+    /// Opens a socket on the given interface that can send frames but receives none.
+    pub(crate) fn open_send_only(name: &str, index: u32) -> io::Result<Self> {
+        Self::bind_to_interface(Socket::new(Domain::PACKET, Type::RAW, None)?, name, index)
     }
 
-    fn bound(socket: Socket, name: &str, index: u32) -> io::Result<Self> {
+    fn bind_to_interface(socket: Socket, name: &str, index: u32) -> io::Result<Self> {
         socket.set_nonblocking(true)?;
-        // The protocol in this address is 0: bind keeps the socket's own.
-        bind(socket.as_raw_fd(), &link_addr(name, index)?)?;
-        // Its successor is `unsafe`, for types that may change their descriptor in use;
-        // a Socket does not.
+        // The address has protocol 0, so bind keeps the socket's own protocol.
+        bind(socket.as_raw_fd(), &find_link_addr(name, index)?)?;
+        // The replacement for this constructor is `unsafe`, because some types can change their
+        // descriptor while in use. A `Socket` cannot.
         #[allow(deprecated)]
         let fd = AsyncFd::new(socket)?;
-        Ok(Self { fd, index })
+        Ok(Self { fd, ifindex: index })
     }
 
-    /// Waits for the next frame that was meant for this host and came in by this
-    /// interface; what does not fit the buffer is cut off. Cancel safe.
+    /// Waits for the next frame that arrived on this interface for this host, and returns its
+    /// length. A frame longer than the buffer is truncated. Cancel safe.
     pub(crate) async fn receive(&self, buffer: &mut [u8]) -> io::Result<usize> {
         loop {
             let mut ready = self.fd.readable().await?;
@@ -63,15 +63,16 @@ impl LinkSocket {
                 Ok(received) => received?,
                 Err(_would_block) => continue,
             };
-            // Until bind() the socket took frames from every interface.
-            if from.is_some_and(|a| a.ifindex() == self.index as usize && a.pkttype() != OTHER_HOST)
-            {
+            // Before bind(), the socket may have queued frames from other interfaces.
+            if from.is_some_and(|addr| {
+                addr.ifindex() == self.ifindex as usize && addr.pkttype() != PACKET_OTHERHOST
+            }) {
                 return Ok(length);
             }
         }
     }
 
-    /// Sends a whole frame now, or fails with `WouldBlock` where the queue is full.
+    /// Sends a frame without waiting. Fails with `WouldBlock` if the queue is full.
     pub(crate) fn send(&self, frame: &[u8]) -> io::Result<()> {
         match self.fd.get_ref().send(frame) {
             Ok(_) => Ok(()),
@@ -83,9 +84,9 @@ impl LinkSocket {
     }
 }
 
-/// The interface's packet address. A list that the library makes, since building
-/// one from a number takes `unsafe`.
-fn link_addr(name: &str, index: u32) -> io::Result<LinkAddr> {
+/// Returns the interface's `sockaddr_ll`. It is taken from `getifaddrs`, because building one from
+/// an index needs `unsafe`.
+fn find_link_addr(name: &str, index: u32) -> io::Result<LinkAddr> {
     getifaddrs()?
         .filter(|entry| entry.interface_name == name)
         .filter_map(|entry| entry.address?.as_link_addr().copied())

@@ -1,5 +1,5 @@
-//! One interface: announces the addresses newly claimed there, sees to it that questions
-//! for them come in, and hears who else claims them.
+//! The speaker of one interface: announces newly claimed addresses, joins their multicast groups,
+//! and detects other hosts that use them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,154 +13,167 @@ use std::{
 use tokio::time::{Instant, sleep_until};
 
 use super::{
-    Claims, Shared,
-    burst::Burst,
-    discovery::{Protocol, announcement},
-    groups::Groups,
+    Claims, SharedState,
+    burst::AnnouncementBurst,
+    discovery::{NeighbourProtocol, build_announcement},
+    groups::MulticastGroups,
     ndp,
     socket::LinkSocket,
-    status::Counters,
+    status::ClaimCounters,
 };
 use crate::net::Mac;
 
-/// More than any frame that matters: ARP takes 42 bytes, neighbour discovery little
-/// more. The rest of a longer one is cut off.
-const FRAME: usize = 512;
-/// A line in the log for each conflicting frame would let the LAN fill the disk.
-const LOG_EVERY: Duration = Duration::from_secs(10);
+/// The receive buffer size. An ARP frame has 42 bytes and an NDP frame few more. Longer frames are
+/// truncated.
+const FRAME_BUFFER_LEN: usize = 512;
+/// The minimum time between conflict warnings for an address. Logging every frame would let the LAN
+/// fill the disk.
+const CONFLICT_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Speaks one protocol on one interface, until the interface fails it.
+/// Announces the claimed addresses by ARP or NDP on one interface, until its socket fails.
 pub(super) struct Speaker {
-    index: u32,
-    name: String,
+    ifindex: u32,
+    interface_name: String,
     mac: Mac,
-    protocol: Protocol,
+    protocol: NeighbourProtocol,
     socket: LinkSocket,
-    shared: Arc<Shared>,
-    groups: Groups,
-    claimed: BTreeMap<IpAddr, Claimed>,
+    shared: Arc<SharedState>,
+    groups: MulticastGroups,
+    claimed: BTreeMap<IpAddr, ClaimState>,
 }
 
-/// An address that this speaker has taken up.
-struct Claimed {
-    counters: Arc<Counters>,
-    /// As of the last burst.
-    repeats: u64,
-    burst: Burst,
-    conflict_logged: Option<Instant>,
+/// A speaker's state for one claimed address.
+struct ClaimState {
+    counters: Arc<ClaimCounters>,
+    /// The value of the reannouncement counter when the last burst started.
+    reannouncements_seen: u64,
+    burst: AnnouncementBurst,
+    last_conflict_log: Option<Instant>,
 }
 
 impl Speaker {
-    /// Opens its socket; see [`LinkSocket::open`] for what that needs.
+    /// Creates a speaker and opens its socket, which needs CAP_NET_RAW (see [`LinkSocket::open`]).
     pub(super) fn open(
-        shared: Arc<Shared>,
-        (index, protocol): (u32, Protocol),
+        shared: Arc<SharedState>,
+        (index, protocol): (u32, NeighbourProtocol),
         name: String,
         mac: Mac,
     ) -> io::Result<Self> {
         Ok(Self {
-            socket: LinkSocket::open(&name, index, protocol.frames())?,
+            socket: LinkSocket::open(&name, index, protocol.socket_params())?,
             mac,
             protocol,
-            index,
-            name,
+            ifindex: index,
+            interface_name: name,
             shared,
-            groups: Groups::new(index),
+            groups: MulticastGroups::new(index),
             claimed: BTreeMap::new(),
         })
     }
 
-    /// Runs until the socket fails, mostly because the interface went down or away.
-    /// Everything claimed when it starts is announced.
+    /// Announces all current claims, and then runs until the socket fails, usually because the
+    /// interface went down or was removed.
     pub(super) async fn run(mut self) -> io::Error {
-        match self.serve().await {
+        match self.run_event_loop().await {
             Err(error) => error,
         }
     }
 
-    async fn serve(&mut self) -> Result<Infallible, io::Error> {
+    async fn run_event_loop(&mut self) -> Result<Infallible, io::Error> {
         let mut changes = self.shared.claims.subscribe();
-        let mut buffer = [0; FRAME];
-        self.follow_claims()?;
+        let mut buffer = [0; FRAME_BUFFER_LEN];
+        self.sync_claims()?;
         loop {
-            self.announce_due()?;
-            let due = self.claimed.values().filter_map(|c| c.burst.due()).min();
+            self.send_due_announcements()?;
+            let due = self
+                .claimed
+                .values()
+                .filter_map(|claim| claim.burst.next_due())
+                .min();
             tokio::select! {
-                // Claims first: what follows is judged by the newest.
+                // Handle claim changes first, so that frames and timers see the latest claims.
                 biased;
-                Ok(()) = changes.changed() => self.follow_claims()?,
+                Ok(()) = changes.changed() => self.sync_claims()?,
                 length = self.socket.receive(&mut buffer) => self.on_frame(&buffer[..length?]),
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
             }
         }
     }
 
-    /// Takes up what is newly claimed here and forgets what is released.
-    fn follow_claims(&mut self) -> io::Result<()> {
+    /// Starts announcing addresses that are newly claimed on this interface, and drops released
+    /// ones.
+    fn sync_claims(&mut self) -> io::Result<()> {
         let claims = self.shared.claims.borrow().clone();
         self.claimed
-            .retain(|&vip, _| is_claimed(&claims, vip, self.index));
-        let here = claims.iter().filter(|(_, on)| on.contains(&self.index));
-        let here = here.map(|(vip, _)| *vip);
-        let here: Vec<IpAddr> = here
-            .filter(|vip| Protocol::of(*vip) == self.protocol)
+            .retain(|&vip, _| is_claimed(&claims, vip, self.ifindex));
+        let local_vips = claims
+            .iter()
+            .filter(|(_, ifindices)| ifindices.contains(&self.ifindex));
+        let local_vips = local_vips.map(|(vip, _)| *vip);
+        let local_vips: Vec<IpAddr> = local_vips
+            .filter(|vip| NeighbourProtocol::for_address(*vip) == self.protocol)
             .collect();
-        // Before anybody is told whom to ask.
-        self.join(&here)?;
-        for vip in here {
-            // Other counters than ours: it was released and claimed again meanwhile.
-            let counters = self.shared.table().counters(vip, self.index);
-            let repeats = counters.repeats.load(Relaxed);
-            if let Some(known) = self.claimed.get_mut(&vip)
-                && Arc::ptr_eq(&known.counters, &counters)
+        // Join the groups before announcing, so that no solicitation is missed.
+        self.sync_multicast_groups(&local_vips)?;
+        for vip in local_vips {
+            // Different counters mean that the address was released and claimed again in the
+            // meantime.
+            let counters = self
+                .shared
+                .lock_status_table()
+                .get_or_create_counters(vip, self.ifindex);
+            let reannouncements = counters.reannouncements.load(Relaxed);
+            if let Some(existing) = self.claimed.get_mut(&vip)
+                && Arc::ptr_eq(&existing.counters, &counters)
             {
-                if known.repeats != repeats {
-                    known.repeats = repeats;
-                    known.burst = Burst::new(Instant::now());
+                if existing.reannouncements_seen != reannouncements {
+                    existing.reannouncements_seen = reannouncements;
+                    existing.burst = AnnouncementBurst::new(Instant::now());
                 }
                 continue;
             }
-            tracing::info!(%vip, interface = self.name, "announcing by {}", self.protocol.name());
-            let claimed = Claimed {
+            tracing::info!(%vip, interface = self.interface_name, "announcing by {}", self.protocol.name());
+            let claimed = ClaimState {
                 counters,
-                repeats,
-                burst: Burst::new(Instant::now()),
-                conflict_logged: None,
+                reannouncements_seen: reannouncements,
+                burst: AnnouncementBurst::new(Instant::now()),
+                last_conflict_log: None,
             };
             self.claimed.insert(vip, claimed);
         }
         Ok(())
     }
 
-    /// Joins the groups that questions for these addresses go to, and leaves the others:
-    /// several addresses may share one, which stays as long as one of them does.
-    fn join(&mut self, claimed: &[IpAddr]) -> io::Result<()> {
+    /// Joins the solicited-node groups of the `claimed` addresses, and leaves all other groups.
+    /// Several addresses can share a group.
+    fn sync_multicast_groups(&mut self, claimed: &[IpAddr]) -> io::Result<()> {
         let groups = claimed.iter().filter_map(|vip| match vip {
             IpAddr::V4(_) => None,
-            IpAddr::V6(vip) => Some(ndp::group(*vip)),
+            IpAddr::V6(vip) => Some(ndp::solicited_node_group(*vip)),
         });
         let groups: BTreeSet<_> = groups.collect();
-        self.groups.follow(&groups).map_err(|error| {
+        self.groups.sync(&groups).map_err(|error| {
             let text = format!("joining a multicast group: {error}; is IPv6 off on the interface?");
             io::Error::new(error.kind(), text)
         })
     }
 
-    fn announce_due(&mut self) -> io::Result<()> {
+    fn send_due_announcements(&mut self) -> io::Result<()> {
         let now = Instant::now();
-        // Held while sending: once a release has returned, nothing leaves for it.
+        // Hold the lock while sending, so that nothing is sent for an address after its release has
+        // returned.
         let claims = self.shared.claims.borrow();
         for (&vip, claimed) in &mut self.claimed {
-            let is_due = claimed.burst.due().is_some_and(|due| due <= now);
-            if !is_due || !is_claimed(&claims, vip, self.index) {
+            let is_due = claimed.burst.next_due().is_some_and(|due| due <= now);
+            if !is_due || !is_claimed(&claims, vip, self.ifindex) {
                 continue;
             }
-            match announce(self.mac, &self.socket, vip, &claimed.counters) {
+            match send_announcement(self.mac, &self.socket, vip, &claimed.counters) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     claimed.burst.postpone(now);
                 }
-                done => {
-                    done?;
+                result => {
+                    result?;
                     claimed.burst.advance();
                 }
             }
@@ -169,32 +182,35 @@ impl Speaker {
     }
 
     fn on_frame(&mut self, frame: &[u8]) {
-        // This host may be seen from another of its interfaces.
-        if let Some((sender, vip)) = self.protocol.hear(self.mac, frame)
-            && !self.shared.table().own_macs.contains(&sender)
+        // Ignore frames from this host's other interfaces.
+        if let Some((sender, vip)) = self.protocol.parse_sender(self.mac, frame)
+            && !self.shared.lock_status_table().own_macs.contains(&sender)
         {
             self.check_conflict(sender, vip);
         }
     }
 
-    /// RFC 5227, section 2.4: whoever else sends from a claimed address is in
-    /// conflict with us. Counted and told, not fought: two balancers that defend the
-    /// same address would fill the LAN.
+    /// Records a conflict if `vip` is claimed here and another host sent from it (RFC 5227, section
+    /// 2.4). The conflict is counted and logged, but the address is not defended: two load
+    /// balancers that defend the same address would flood the LAN.
     fn check_conflict(&mut self, sender: Mac, vip: IpAddr) {
         let Some(claimed) = self.claimed.get_mut(&vip) else {
             return;
         };
-        self.shared.table().conflicts.insert(vip, sender);
+        self.shared
+            .lock_status_table()
+            .conflicts
+            .insert(vip, sender);
         let conflicts = 1 + claimed.counters.conflicts.fetch_add(1, Relaxed);
         let now = Instant::now();
         if claimed
-            .conflict_logged
-            .is_none_or(|at| now - at >= LOG_EVERY)
+            .last_conflict_log
+            .is_none_or(|at| now - at >= CONFLICT_LOG_INTERVAL)
         {
-            claimed.conflict_logged = Some(now);
+            claimed.last_conflict_log = Some(now);
             tracing::warn!(
                 %vip,
-                interface = self.name,
+                interface = self.interface_name,
                 by = %sender,
                 conflicts,
                 "another station uses an address that is claimed here",
@@ -204,14 +220,21 @@ impl Speaker {
 }
 
 fn is_claimed(claims: &Claims, vip: IpAddr, index: u32) -> bool {
-    claims.get(&vip).is_some_and(|on| on.contains(&index))
+    claims
+        .get(&vip)
+        .is_some_and(|ifindices| ifindices.contains(&index))
 }
 
-/// One round.
-fn announce(mac: Mac, socket: &LinkSocket, vip: IpAddr, counters: &Counters) -> io::Result<()> {
-    for frame in announcement(mac, vip) {
+/// Sends one round of announcements for `vip`.
+fn send_announcement(
+    mac: Mac,
+    socket: &LinkSocket,
+    vip: IpAddr,
+    counters: &ClaimCounters,
+) -> io::Result<()> {
+    for frame in build_announcement(mac, vip) {
         socket.send(&frame)?;
-        counters.gratuitous.fetch_add(1, Relaxed);
+        counters.gratuitous_sent.fetch_add(1, Relaxed);
     }
     Ok(())
 }

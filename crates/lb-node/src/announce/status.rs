@@ -1,4 +1,4 @@
-//! What the operator sees of the announcer.
+//! The announcer's status, as shown to the operator.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,102 +9,103 @@ use std::{
     },
 };
 
-use lb_common::ClaimCount;
+use lb_common::ArpNdpCounters;
 use serde::Serialize;
 
-use super::{Claims, discovery::Protocol};
+use super::{Claims, discovery::NeighbourProtocol};
 use crate::net::{Link, Mac};
 
-/// One address on one interface.
+/// The announcement status of one VIP on one interface.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct AnnounceStatus {
     /// The virtual IP.
     pub vip: IpAddr,
-    /// The interface's name; its index in the form `#7` where it was never seen.
+    /// The interface's name, or its index in the form `#7` if the name is unknown.
     pub interface: String,
     /// The interface's index.
     pub index: u32,
-    /// Whether it is answered there, and if not, why.
+    /// Whether the VIP is answered on this interface and, if not, the reason.
     #[serde(flatten)]
     pub state: AnnounceState,
-    /// Questions for the address, counted while it is claimed.
+    /// The number of ARP or NDP requests for the VIP since it was claimed.
     pub requests_received: u64,
-    /// Answers to those.
+    /// The number of replies sent to those requests.
     pub responses_sent: u64,
-    /// Frames sent unasked, in a round two for IPv4 and one for IPv6.
+    /// The number of gratuitous frames sent. Each round sends two for IPv4 and one for IPv6.
     pub gratuitous_sent: u64,
-    /// Frames of another station that says the address is its own.
+    /// The number of frames in which another host claimed the VIP.
     pub conflicts: u64,
 }
 
-/// What becomes of the claims on an interface.
+/// The state of the claims on one interface.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "state", content = "reason", rename_all = "snake_case")]
 pub enum AnnounceState {
-    /// Claimed a moment ago, not looked at yet.
+    /// The address was just claimed, and the supervisor has not processed it yet.
     Pending,
-    /// Announced, and questions are answered.
+    /// The address is announced, and ARP or NDP requests for it are answered.
     Answering,
-    /// The interface cannot carry it now; it starts when that changes.
+    /// The interface is currently unusable. Announcing starts when that changes.
     Skipped(SkipReason),
-    /// The socket failed, for this reason; it is tried again every second.
+    /// The socket failed with this error. It is retried every second.
     Failed(String),
 }
 
-/// Why nothing is answered on an interface.
+/// The reason why addresses cannot be announced on an interface.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SkipReason {
     /// There is no interface with that index.
     #[error("the interface does not exist")]
-    Gone,
-    /// Not set up.
+    NoSuchInterface,
+    /// The interface is administratively down.
     #[error("the interface is down")]
     Down,
-    /// No cable, or nothing at its other end.
+    /// The interface is up but has no carrier.
     #[error("the interface has no carrier")]
     NoCarrier,
-    /// The loopback device.
+    /// The interface is the loopback device.
     #[error("loopback reaches no other host")]
     Loopback,
-    /// A port of the bridge, bond or VRF of this name, which is to be claimed on
-    /// instead.
+    /// The interface is a port of the named bridge, bond or VRF, which should be used instead.
     #[error("it is a port of {0}; announce on {0} instead")]
     Enslaved(String),
-    /// Has no Ethernet address.
+    /// The interface has no MAC address.
     #[error("not an Ethernet device")]
     NotEthernet,
-    /// Set to do without ARP and neighbour discovery.
+    /// The interface has the NOARP flag, which disables ARP and NDP.
     #[error("ARP and NDP are off on the interface (NOARP)")]
     NoArp,
-    /// Cannot send to all stations.
+    /// The interface does not support broadcast, which ARP needs.
     #[error("the interface has no broadcast")]
     NoBroadcast,
-    /// Cannot send to groups of stations, as neighbour discovery does.
+    /// The interface does not support multicast, which NDP needs.
     #[error("the interface has no multicast")]
     NoMulticast,
 }
 
-/// Counts for one address on one interface; they survive a restarted speaker.
+/// The counters for one address on one interface. They survive a restart of the speaker.
 #[derive(Debug, Default)]
-pub(super) struct Counters {
-    /// How often the address was to be announced once more.
-    pub(super) repeats: AtomicU64,
-    pub(super) gratuitous: AtomicU64,
+pub(super) struct ClaimCounters {
+    /// The number of requests to announce the address again. A speaker starts a new burst when it
+    /// changes.
+    pub(super) reannouncements: AtomicU64,
+    pub(super) gratuitous_sent: AtomicU64,
     pub(super) conflicts: AtomicU64,
 }
 
-/// What the tasks know, for [`super::Announcer::status`].
+/// The states and counters that the announcer's tasks record for [`super::Announcer::status`].
 #[derive(Debug, Default)]
-pub(super) struct Table {
-    /// The Ethernet addresses of all interfaces of this host.
+pub(super) struct StatusTable {
+    /// The MAC addresses of all interfaces of this host.
     pub(super) own_macs: BTreeSet<Mac>,
-    /// The last other station that used each claimed address, until the agent takes the entries.
+    /// The MAC address of the last other host that used each claimed address. Entries stay until
+    /// the agent takes them.
     pub(super) conflicts: BTreeMap<IpAddr, Mac>,
-    /// Names by index, also of interfaces that are gone while something is claimed
-    /// on them.
-    names: BTreeMap<u32, String>,
-    states: BTreeMap<(u32, Protocol), AnnounceState>,
-    counters: BTreeMap<(IpAddr, u32), Arc<Counters>>,
+    /// The interface names by index. A removed interface keeps its name while an address is claimed
+    /// on it.
+    interface_names: BTreeMap<u32, String>,
+    states: BTreeMap<(u32, NeighbourProtocol), AnnounceState>,
+    counters: BTreeMap<(IpAddr, u32), Arc<ClaimCounters>>,
 }
 
 // === impl SkipReason ===
@@ -115,72 +116,90 @@ impl Serialize for SkipReason {
     }
 }
 
-// === impl Table ===
+// === impl StatusTable ===
 
-impl Table {
-    /// Takes names and addresses from the interfaces that there are.
-    pub(super) fn note_links(&mut self, links: &BTreeMap<u32, Link>) {
+impl StatusTable {
+    /// Updates the interface names and this host's MAC addresses from the current links.
+    pub(super) fn update_links(&mut self, links: &BTreeMap<u32, Link>) {
         self.own_macs = links.values().filter_map(|link| link.mac).collect();
-        let Self { names, states, .. } = self;
-        names.retain(|index, _| states.keys().any(|(claimed, _)| claimed == index));
-        names.extend(
+        let Self {
+            interface_names,
+            states,
+            ..
+        } = self;
+        interface_names.retain(|index, _| states.keys().any(|(claimed, _)| claimed == index));
+        interface_names.extend(
             links
                 .iter()
                 .map(|(&index, link)| (index, link.name.clone())),
         );
     }
 
-    pub(super) fn name(&self, index: u32) -> String {
-        let name = self.names.get(&index).cloned();
+    pub(super) fn interface_name(&self, index: u32) -> String {
+        let name = self.interface_names.get(&index).cloned();
         name.unwrap_or_else(|| format!("#{index}"))
     }
 
-    pub(super) fn state(&self, at: (u32, Protocol)) -> AnnounceState {
-        let state = self.states.get(&at).cloned();
+    pub(super) fn speaker_state(&self, key: (u32, NeighbourProtocol)) -> AnnounceState {
+        let state = self.states.get(&key).cloned();
         state.unwrap_or(AnnounceState::Pending)
     }
 
-    /// Notes the state; true where it was another one.
-    pub(super) fn set_state(&mut self, at: (u32, Protocol), state: &AnnounceState) -> bool {
-        let before = self.states.insert(at, state.clone());
+    /// Sets the state of an (interface, protocol) pair. Returns whether it changed.
+    pub(super) fn set_state(
+        &mut self,
+        key: (u32, NeighbourProtocol),
+        state: &AnnounceState,
+    ) -> bool {
+        let before = self.states.insert(key, state.clone());
         before.as_ref() != Some(state)
     }
 
-    /// Forgets interfaces on which nothing is claimed any more.
-    pub(super) fn retain_states(&mut self, claimed: &BTreeSet<(u32, Protocol)>) {
-        self.states.retain(|at, _| claimed.contains(at));
+    /// Drops the states of interfaces that no longer have claims.
+    pub(super) fn retain_states(&mut self, claimed: &BTreeSet<(u32, NeighbourProtocol)>) {
+        self.states.retain(|key, _| claimed.contains(key));
     }
 
-    pub(super) fn counters(&mut self, vip: IpAddr, index: u32) -> Arc<Counters> {
+    pub(super) fn get_or_create_counters(&mut self, vip: IpAddr, index: u32) -> Arc<ClaimCounters> {
         Arc::clone(self.counters.entry((vip, index)).or_default())
     }
 
-    /// Has these addresses announced once more.
-    pub(super) fn repeat(&self, addresses: &BTreeSet<IpAddr>) {
+    /// Requests a new burst of announcements for these addresses.
+    pub(super) fn request_reannouncement(&self, addresses: &BTreeSet<IpAddr>) {
         for ((vip, _), counters) in &self.counters {
             if addresses.contains(vip) {
-                counters.repeats.fetch_add(1, Relaxed);
+                counters.reannouncements.fetch_add(1, Relaxed);
             }
         }
     }
 
     pub(super) fn retain_counters(&mut self, claims: &Claims) {
-        self.counters
-            .retain(|(vip, index), _| claims.get(vip).is_some_and(|on| on.contains(index)));
+        self.counters.retain(|(vip, index), _| {
+            claims
+                .get(vip)
+                .is_some_and(|ifindices| ifindices.contains(index))
+        });
     }
 
-    pub(super) fn status(&self, vip: IpAddr, index: u32, count: ClaimCount) -> AnnounceStatus {
+    pub(super) fn claim_status(
+        &self,
+        vip: IpAddr,
+        index: u32,
+        count: ArpNdpCounters,
+    ) -> AnnounceStatus {
         let counters = self.counters.get(&(vip, index));
-        let get = |of: fn(&Counters) -> &AtomicU64| counters.map_or(0, |all| of(all).load(Relaxed));
+        let load = |field: fn(&ClaimCounters) -> &AtomicU64| {
+            counters.map_or(0, |counters| field(counters).load(Relaxed))
+        };
         AnnounceStatus {
             vip,
-            interface: self.name(index),
+            interface: self.interface_name(index),
             index,
-            state: self.state((index, Protocol::of(vip))),
+            state: self.speaker_state((index, NeighbourProtocol::for_address(vip))),
             requests_received: count.requests,
             responses_sent: count.responses,
-            gratuitous_sent: get(|all| &all.gratuitous),
-            conflicts: get(|all| &all.conflicts),
+            gratuitous_sent: load(|counters| &counters.gratuitous_sent),
+            conflicts: load(|counters| &counters.conflicts),
         }
     }
 }
@@ -190,19 +209,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_skipped_claim_says_why_in_json() {
-        let mut table = Table::default();
-        table.names.insert(3, "eth1".to_owned());
+    fn json_status_of_a_skipped_claim_includes_the_reason() {
+        let mut table = StatusTable::default();
+        table.interface_names.insert(3, "eth1".to_owned());
         let vip = IpAddr::from([192, 168, 56, 11]);
-        table.counters(vip, 3).conflicts.fetch_add(1, Relaxed);
+        table
+            .get_or_create_counters(vip, 3)
+            .conflicts
+            .fetch_add(1, Relaxed);
         let state = AnnounceState::Skipped(SkipReason::Enslaved("br0".to_owned()));
-        let arp = (3, Protocol::Arp);
+        let arp = (3, NeighbourProtocol::Arp);
         assert!(table.set_state(arp, &state) && !table.set_state(arp, &state));
-        let count = ClaimCount {
+        let count = ArpNdpCounters {
             requests: 2,
             responses: 1,
         };
-        let status = table.status(vip, 3, count);
+        let status = table.claim_status(vip, 3, count);
         assert_eq!(
             serde_json::to_value(status).unwrap(),
             serde_json::json!({
@@ -220,20 +242,41 @@ mod tests {
     }
 
     #[test]
-    fn counts_last_as_long_as_the_claim() {
-        let mut table = Table::default();
+    fn counters_are_reset_when_the_claim_is_released() {
+        let mut table = StatusTable::default();
         let vip = IpAddr::from([192, 168, 56, 11]);
-        table.counters(vip, 3).gratuitous.fetch_add(1, Relaxed);
-        table.counters(vip, 4).gratuitous.fetch_add(1, Relaxed);
+        table
+            .get_or_create_counters(vip, 3)
+            .gratuitous_sent
+            .fetch_add(1, Relaxed);
+        table
+            .get_or_create_counters(vip, 4)
+            .gratuitous_sent
+            .fetch_add(1, Relaxed);
         table.retain_counters(&Claims::from([(vip, BTreeSet::from([4]))]));
-        assert_eq!(table.counters(vip, 3).gratuitous.load(Relaxed), 0);
-        assert_eq!(table.counters(vip, 4).gratuitous.load(Relaxed), 1);
+        assert_eq!(
+            table
+                .get_or_create_counters(vip, 3)
+                .gratuitous_sent
+                .load(Relaxed),
+            0
+        );
+        assert_eq!(
+            table
+                .get_or_create_counters(vip, 4)
+                .gratuitous_sent
+                .load(Relaxed),
+            1
+        );
     }
 
     #[test]
-    fn what_was_never_seen_goes_by_its_index() {
-        let table = Table::default();
-        assert_eq!(table.name(7), "#7");
-        assert_eq!(table.state((7, Protocol::Arp)), AnnounceState::Pending);
+    fn unknown_interface_is_shown_by_index_and_as_pending() {
+        let table = StatusTable::default();
+        assert_eq!(table.interface_name(7), "#7");
+        assert_eq!(
+            table.speaker_state((7, NeighbourProtocol::Arp)),
+            AnnounceState::Pending
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! Keeps a speaker on every interface that something is claimed on and that can
-//! carry it, through all that happens to interfaces.
+//! Runs a speaker on every usable interface that has claims, and starts and stops speakers as links
+//! change.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,58 +15,58 @@ use tokio::{
 };
 
 use super::{
-    Claims, Shared,
-    discovery::Protocol,
+    Claims, SharedState,
+    discovery::NeighbourProtocol,
     speaker::Speaker,
     status::{AnnounceState, SkipReason},
 };
-use crate::net::{Changes, Events, Link, Mac, Network};
+use crate::net::{Link, Mac, NetlinkClient, NetlinkEvents, NetworkChanges};
 
-/// Before another try at what failed.
-const RETRY: Duration = Duration::from_secs(1);
+/// The delay before retrying after a failure.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs until it is aborted.
-pub(super) async fn run(shared: Arc<Shared>, net: Network, events: Events) {
+/// Reconciles the speakers with the claims and links, until the task is aborted.
+pub(super) async fn run(shared: Arc<SharedState>, netlink: NetlinkClient, events: NetlinkEvents) {
     let mut claims = shared.claims.subscribe();
     let mut events = Some(events);
     let mut speakers = Speakers::default();
     loop {
-        let wanted = claims.borrow_and_update().clone();
-        let mut settled = events.is_some();
-        match net.links().await {
+        let current_claims = claims.borrow_and_update().clone();
+        let mut converged = events.is_some();
+        match netlink.links().await {
             Ok(links) => {
-                shared.table().note_links(&links);
-                settled &= speakers.reconcile(&shared, &wanted, &links);
+                shared.lock_status_table().update_links(&links);
+                converged &= speakers.reconcile(&shared, &current_claims, &links);
             }
             Err(error) => {
                 tracing::warn!(%error, "the interfaces to announce on are unknown");
-                settled = false;
+                converged = false;
             }
         }
-        let retry = Instant::now() + RETRY;
+        let retry = Instant::now() + RETRY_INTERVAL;
         tokio::select! {
             Ok(()) = claims.changed() => {}
             () = next_link_change(&mut events) => {}
-            () = speakers.ended(&shared) => {}
-            () = sleep_until(retry), if !settled => {}
+            () = speakers.wait_for_failure(&shared) => {}
+            () = sleep_until(retry), if !converged => {}
         }
         if events.is_none() {
-            events = net.events().ok();
+            events = netlink.subscribe().ok();
         }
     }
 }
 
-/// Returns when links changed, or when the subscription broke, which it then empties.
-async fn next_link_change(events: &mut Option<Events>) {
+/// Waits until a link changes. If the subscription fails, sets `events` to `None` and returns.
+async fn next_link_change(events: &mut Option<NetlinkEvents>) {
     let Some(subscription) = events else {
         return std::future::pending().await;
     };
     loop {
         match subscription.next().await {
-            Ok(Changes { links: true, .. }) => return,
+            Ok(NetworkChanges { links: true, .. }) => return,
             Ok(_) => {}
             Err(error) => {
-                tracing::warn!(%error, "notices of changed interfaces were lost");
+                tracing::warn!(%error, "link change notifications were lost");
                 *events = None;
                 return;
             }
@@ -74,75 +74,86 @@ async fn next_link_change(events: &mut Option<Events>) {
     }
 }
 
-/// Where something is claimed: on the interface of this index, by this protocol.
-type Place = (u32, Protocol);
+/// Identifies a speaker by interface index and protocol.
+type SpeakerKey = (u32, NeighbourProtocol);
 
 #[derive(Default)]
 struct Speakers {
-    running: BTreeMap<Place, Running>,
+    running: BTreeMap<SpeakerKey, RunningSpeaker>,
     tasks: JoinSet<io::Error>,
 }
 
-struct Running {
-    carrier: Carrier,
+struct RunningSpeaker {
+    link_identity: LinkIdentity,
     task: AbortHandle,
 }
 
-/// What a speaker was started for. With another one the neighbours are to be told
-/// anew: they may sit behind another switch, or know another Ethernet address.
+/// The link properties that a speaker was started with. If they change, the speaker restarts and
+/// announces again, because the link may lead to another switch or have another MAC address.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Carrier {
+struct LinkIdentity {
     name: String,
     mac: Mac,
     carrier_changes: u32,
 }
 
 impl Speakers {
-    /// Starts and stops speakers as links and claims ask for it. False where one
-    /// could not be started that should be.
+    /// Starts and stops speakers to match the claims and links. Returns `false` if a speaker failed
+    /// to start.
     fn reconcile(
         &mut self,
-        shared: &Arc<Shared>,
+        shared: &Arc<SharedState>,
         claims: &Claims,
         links: &BTreeMap<u32, Link>,
     ) -> bool {
-        let wanted = claims.iter().flat_map(|(&vip, interfaces)| {
+        let needed = claims.iter().flat_map(|(&vip, interfaces)| {
             let interfaces = interfaces.iter();
-            interfaces.map(move |&index| (index, Protocol::of(vip)))
+            interfaces.map(move |&index| (index, NeighbourProtocol::for_address(vip)))
         });
-        let wanted: BTreeSet<Place> = wanted.collect();
-        let running: Vec<Place> = self.running.keys().copied().collect();
-        for place in running.into_iter().filter(|it| !wanted.contains(it)) {
-            self.stop(place);
+        let needed: BTreeSet<SpeakerKey> = needed.collect();
+        let running: Vec<SpeakerKey> = self.running.keys().copied().collect();
+        for key in running.into_iter().filter(|key| !needed.contains(key)) {
+            self.stop(key);
         }
-        shared.table().retain_states(&wanted);
+        shared.lock_status_table().retain_states(&needed);
 
-        let mut settled = true;
-        for place in wanted {
-            let state = match usable(links, place) {
-                Ok(carrier) => self.start(shared, place, carrier),
+        let mut converged = true;
+        for key in needed {
+            let state = match check_link(links, key) {
+                Ok(link_identity) => self.ensure_running(shared, key, link_identity),
                 Err(reason) => {
-                    self.stop(place);
+                    self.stop(key);
                     AnnounceState::Skipped(reason)
                 }
             };
-            settled &= !matches!(state, AnnounceState::Failed(_));
-            note(shared, place, &state);
+            converged &= !matches!(state, AnnounceState::Failed(_));
+            record_state(shared, key, &state);
         }
-        settled
+        converged
     }
 
-    fn start(&mut self, shared: &Arc<Shared>, place: Place, carrier: Carrier) -> AnnounceState {
-        let running = self.running.get(&place);
-        if running.is_some_and(|it| it.carrier == carrier) {
+    fn ensure_running(
+        &mut self,
+        shared: &Arc<SharedState>,
+        key: SpeakerKey,
+        link_identity: LinkIdentity,
+    ) -> AnnounceState {
+        let running = self.running.get(&key);
+        if running.is_some_and(|running| running.link_identity == link_identity) {
             return AnnounceState::Answering;
         }
-        self.stop(place);
-        let (shared, name) = (Arc::clone(shared), carrier.name.clone());
-        match Speaker::open(shared, place, name, carrier.mac) {
+        self.stop(key);
+        let (shared, name) = (Arc::clone(shared), link_identity.name.clone());
+        match Speaker::open(shared, key, name, link_identity.mac) {
             Ok(speaker) => {
                 let task = self.tasks.spawn(speaker.run());
-                self.running.insert(place, Running { carrier, task });
+                self.running.insert(
+                    key,
+                    RunningSpeaker {
+                        link_identity,
+                        task,
+                    },
+                );
                 AnnounceState::Answering
             }
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
@@ -152,15 +163,15 @@ impl Speakers {
         }
     }
 
-    fn stop(&mut self, place: Place) {
-        if let Some(running) = self.running.remove(&place) {
+    fn stop(&mut self, key: SpeakerKey) {
+        if let Some(running) = self.running.remove(&key) {
             running.task.abort();
         }
     }
 
-    /// Returns when a speaker has ended by itself. Why the interface failed it, the
-    /// next look at the interfaces tells.
-    async fn ended(&mut self, shared: &Arc<Shared>) {
+    /// Waits until a speaker exits by itself, and records its error. The next reconciliation finds
+    /// the cause in the link's state.
+    async fn wait_for_failure(&mut self, shared: &Arc<SharedState>) {
         loop {
             let (id, reason) = match self.tasks.join_next_with_id().await {
                 None => return std::future::pending().await,
@@ -168,28 +179,32 @@ impl Speakers {
                 Some(Err(error)) => (error.id(), error.to_string()),
             };
             let mut running = self.running.iter();
-            // One that was stopped is not in the table any more.
-            if let Some((&place, _)) = running.find(|(_, it)| it.task.id() == id) {
-                self.running.remove(&place);
-                note(shared, place, &AnnounceState::Failed(reason));
+            // A speaker that was stopped on purpose is no longer in `running`.
+            if let Some((&key, _)) = running.find(|(_, speaker)| speaker.task.id() == id) {
+                self.running.remove(&key);
+                record_state(shared, key, &AnnounceState::Failed(reason));
                 return;
             }
         }
     }
 }
 
-/// Whether an address can be claimed on that interface.
-pub(super) fn carries(
+/// Checks whether `vip` can be announced on the interface, and returns the reason if not.
+pub(super) fn check_announceable(
     links: &BTreeMap<u32, Link>,
     index: u32,
     vip: IpAddr,
 ) -> Result<(), SkipReason> {
-    usable(links, (index, Protocol::of(vip))).map(drop)
+    check_link(links, (index, NeighbourProtocol::for_address(vip))).map(drop)
 }
 
-/// Whether the protocol can run on that interface.
-fn usable(links: &BTreeMap<u32, Link>, (index, protocol): Place) -> Result<Carrier, SkipReason> {
-    let link = links.get(&index).ok_or(SkipReason::Gone)?;
+/// Checks whether the protocol can run on the interface. Returns the link's identity, or the reason
+/// why it cannot.
+fn check_link(
+    links: &BTreeMap<u32, Link>,
+    (index, protocol): SpeakerKey,
+) -> Result<LinkIdentity, SkipReason> {
+    let link = links.get(&index).ok_or(SkipReason::NoSuchInterface)?;
     if link.loopback {
         return Err(SkipReason::Loopback);
     }
@@ -199,7 +214,7 @@ fn usable(links: &BTreeMap<u32, Link>, (index, protocol): Place) -> Result<Carri
             name.unwrap_or_else(|| format!("#{master}")),
         ));
     }
-    if let Some(reason) = protocol.refuses(link) {
+    if let Some(reason) = protocol.unsupported_reason(link) {
         return Err(reason);
     }
     let mac = link.mac.ok_or(SkipReason::NotEthernet)?;
@@ -209,20 +224,20 @@ fn usable(links: &BTreeMap<u32, Link>, (index, protocol): Place) -> Result<Carri
     if !link.carrier {
         return Err(SkipReason::NoCarrier);
     }
-    Ok(Carrier {
+    Ok(LinkIdentity {
         name: link.name.clone(),
         mac,
         carrier_changes: link.carrier_changes,
     })
 }
 
-/// Notes and, where it is news, logs.
-fn note(shared: &Shared, place: Place, state: &AnnounceState) {
-    let mut table = shared.table();
-    if !table.set_state(place, state) {
+/// Records a speaker's state, and logs it if it has changed.
+fn record_state(shared: &SharedState, key: SpeakerKey, state: &AnnounceState) {
+    let mut table = shared.lock_status_table();
+    if !table.set_state(key, state) {
         return;
     }
-    let (interface, protocol) = (table.name(place.0), place.1.name());
+    let (interface, protocol) = (table.interface_name(key.0), key.1.name());
     match state {
         AnnounceState::Pending => {}
         AnnounceState::Answering => tracing::info!(interface, "answering {protocol}"),
@@ -239,9 +254,9 @@ fn note(shared: &Shared, place: Place, state: &AnnounceState) {
 mod tests {
     use super::*;
 
-    const ARP: Place = (2, Protocol::Arp);
+    const ARP: SpeakerKey = (2, NeighbourProtocol::Arp);
 
-    fn lan() -> Link {
+    fn usable_link() -> Link {
         Link {
             index: 2,
             name: "eth0".to_owned(),
@@ -254,53 +269,59 @@ mod tests {
         }
     }
 
-    fn check(link: Link) -> Result<Carrier, SkipReason> {
+    fn check_arp_on(link: Link) -> Result<LinkIdentity, SkipReason> {
         let bridge = Link {
             index: 9,
             name: "br0".to_owned(),
             ..Link::default()
         };
-        usable(&BTreeMap::from([(2, link), (9, bridge)]), ARP)
+        check_link(&BTreeMap::from([(2, link), (9, bridge)]), ARP)
     }
 
     #[test]
-    fn every_unusable_interface_has_its_reason() {
-        assert!(check(lan()).is_ok());
-        type Spoil = fn(&mut Link);
-        let cases: [(Spoil, SkipReason); 7] = [
-            (|l| l.up = false, SkipReason::Down),
-            (|l| l.carrier = false, SkipReason::NoCarrier),
-            (|l| l.loopback = true, SkipReason::Loopback),
-            (|l| l.noarp = true, SkipReason::NoArp),
-            (|l| l.broadcast = false, SkipReason::NoBroadcast),
-            (|l| l.mac = None, SkipReason::NotEthernet),
+    fn each_kind_of_unusable_interface_reports_its_skip_reason() {
+        assert!(check_arp_on(usable_link()).is_ok());
+        type BreakLink = fn(&mut Link);
+        let cases: [(BreakLink, SkipReason); 7] = [
+            (|link| link.up = false, SkipReason::Down),
+            (|link| link.carrier = false, SkipReason::NoCarrier),
+            (|link| link.loopback = true, SkipReason::Loopback),
+            (|link| link.noarp = true, SkipReason::NoArp),
+            (|link| link.broadcast = false, SkipReason::NoBroadcast),
+            (|link| link.mac = None, SkipReason::NotEthernet),
             (
-                |l| l.master = Some(9),
+                |link| link.master = Some(9),
                 SkipReason::Enslaved("br0".to_owned()),
             ),
         ];
-        for (spoil, reason) in cases {
-            let mut link = lan();
-            spoil(&mut link);
-            assert_eq!(check(link), Err(reason));
+        for (break_link, reason) in cases {
+            let mut link = usable_link();
+            break_link(&mut link);
+            assert_eq!(check_arp_on(link), Err(reason));
         }
-        assert_eq!(usable(&BTreeMap::new(), ARP), Err(SkipReason::Gone));
+        assert_eq!(
+            check_link(&BTreeMap::new(), ARP),
+            Err(SkipReason::NoSuchInterface)
+        );
     }
 
     #[test]
-    fn a_flap_or_another_address_starts_anew() {
-        let before = check(lan());
+    fn link_identity_changes_on_a_flap_or_new_mac_but_not_on_a_new_mtu() {
+        let before = check_arp_on(usable_link());
         let flapped = Link {
             carrier_changes: 4,
-            ..lan()
+            ..usable_link()
         };
         let readdressed = Link {
             mac: Some(Mac([2, 0, 0, 0, 0, 2])),
-            ..lan()
+            ..usable_link()
         };
-        let resized = Link { mtu: 9000, ..lan() };
-        assert_ne!(check(flapped), before);
-        assert_ne!(check(readdressed), before);
-        assert_eq!(check(resized), before);
+        let resized = Link {
+            mtu: 9000,
+            ..usable_link()
+        };
+        assert_ne!(check_arp_on(flapped), before);
+        assert_ne!(check_arp_on(readdressed), before);
+        assert_eq!(check_arp_on(resized), before);
     }
 }

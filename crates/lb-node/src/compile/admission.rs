@@ -1,187 +1,219 @@
-//! As much of a desired state as the maps have room for.
+//! Admits as much of a desired state as fits into the maps.
 //!
-//! A cluster has many authors: a Service too many, or too large, must not keep what concerns all
-//! others from the maps. It is served by a smaller table where that will do, or less of it is.
+//! A cluster has many users, and one excess or oversized Service must not block updates for all
+//! others. Such a Service gets a smaller table if that is enough. Otherwise it is served partly or
+//! not at all.
 
 use std::collections::BTreeMap;
 
 use lb_common::Algorithm;
-use lb_model::{Desired, Service, ServiceName, Surroundings};
+use lb_model::{DesiredState, NodeFacts, Service, ServiceName};
 
 use super::{
-    CompileError, Memo, Result, SOURCE_RANGES, compile_again, compile_with,
-    image::{InUse, MapImage},
-    whole,
+    CompileCache, CompileError, Result, SOURCE_RANGES, compile_full, compile_incremental,
+    compile_with_cache,
+    image::{LiveMapState, MapImage},
 };
 
-/// What was wanted, and as much of it as there was room for.
+/// A requested state, together with the part of it that fits into the maps.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Fit {
-    /// What was wanted.
-    pub wanted: Desired,
-    /// What is served.
-    pub desired: Desired,
-    /// What is lacking.
-    pub lacking: BTreeMap<ServiceName, Lack>,
-    /// Whether that was found before, and not looked for again.
-    pub carried: bool,
+pub struct Admission {
+    /// The full effective state (with addresses assigned and health applied) that was passed to the
+    /// compiler.
+    pub requested: DesiredState,
+    /// The state that is actually served, after degrading the services that do not fit.
+    pub admitted: DesiredState,
+    /// The services that are not served as requested, by name.
+    pub degraded: BTreeMap<ServiceName, Degradation>,
+    /// Whether `degraded` was carried over from the previous compile without checking again whether
+    /// those services fit.
+    pub carried_over: bool,
 }
 
-/// What a service lacks.
+/// Describes how and why a service is not served as requested.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Lack {
-    how: How,
-    /// In words, with the reason.
-    pub what: String,
+pub struct Degradation {
+    fallback: Fallback,
+    /// A message for the user that states the fallback and the reason.
+    pub message: String,
 }
 
-/// How a service is served that has no room.
+/// The fallback for a service that does not fit into the maps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum How {
-    /// By a table of a slot for each endpoint.
-    Smaller,
-    /// Not by the addresses that only some may use.
-    Inside,
-    /// Not at all.
-    Not,
+enum Fallback {
+    /// Use round robin, whose table needs only about one slot per endpoint.
+    UseRoundRobin,
+    /// Do not serve the load balancer addresses, which are the ones that source ranges restrict.
+    DropLoadBalancerFrontends,
+    /// Do not serve the service at all.
+    DropService,
 }
 
-/// The same as [`compile_again`] where all has room; else what there is room for, and what that is.
+/// Compiles like [`compile_incremental`], but degrades services that do not fit instead of failing.
+/// Returns the image and the admitted state.
 ///
-/// What lives keeps its room, and of what is new, or all is after a start, the first by name come
-/// first; of too many source ranges it is the service of most that lacks its addresses, one that is
-/// new rather than one that was served. Equal input and equal use give the same.
+/// Live services keep their resources. New services, which after a start means all services, are
+/// admitted in name order. If there are too many source ranges, the service with the most ranges
+/// loses its load balancer addresses, and a new service does so before one that was already served.
+/// The result is deterministic.
 ///
 /// # Errors
-/// Where no single service is at fault.
-pub fn compile_fitting(
-    before: Option<((&Fit, &Surroundings), &MapImage)>,
-    (wanted, surroundings): (&Desired, &Surroundings),
-    in_use: &InUse,
-    memo: &mut Memo,
-) -> Result<(MapImage, Fit)> {
-    let last = before.map(|((fit, _), _)| fit);
-    let mut fit = Fit::begun(wanted, last);
-    let now = (&fit.desired, surroundings);
-    let mut compiled = match before {
-        Some(((last, around), image)) => {
-            compile_again(((&last.desired, around), image), now, in_use, memo)
-        }
-        None => compile_with(&fit.desired, surroundings, in_use, memo),
+///
+/// Fails if the error cannot be attributed to a single service.
+pub fn compile_with_admission(
+    previous: Option<((&Admission, &NodeFacts), &MapImage)>,
+    (requested, node_facts): (&DesiredState, &NodeFacts),
+    live_state: &LiveMapState,
+    cache: &mut CompileCache,
+) -> Result<(MapImage, Admission)> {
+    let previous_admission = previous.map(|((admission, _), _)| admission);
+    let mut admission = Admission::from_previous(requested, previous_admission);
+    let current = (&admission.admitted, node_facts);
+    let mut compiled = match previous {
+        Some(((previous_admission, previous_facts), image)) => compile_incremental(
+            ((&previous_admission.admitted, previous_facts), image),
+            current,
+            live_state,
+            cache,
+        ),
+        None => compile_with_cache(&admission.admitted, node_facts, live_state, cache),
     };
     loop {
         match compiled {
-            Ok(image) => return Ok((image, fit)),
-            Err(error) => fit.do_without(error, last)?,
+            Ok(image) => return Ok((image, admission)),
+            Err(error) => admission.degrade_for_error(error, previous_admission)?,
         }
-        // Of the same compile, as far as tables go that are at hand.
-        compiled =
-            whole(&fit.desired, surroundings, in_use, &mut memo.tables).map(|(image, _)| image);
+        // The retry is part of the same compile, so it does not reset the Maglev table cache.
+        compiled = compile_full(
+            &admission.admitted,
+            node_facts,
+            live_state,
+            &mut cache.maglev_tables,
+        )
+        .map(|(image, _)| image);
     }
 }
 
-impl Fit {
-    /// All of it.
-    pub fn whole(wanted: &Desired) -> Self {
+impl Admission {
+    /// Returns an admission that serves all of `requested`.
+    pub fn admit_all(requested: &DesiredState) -> Self {
         Self {
-            wanted: wanted.clone(),
-            desired: wanted.clone(),
-            lacking: BTreeMap::new(),
-            carried: false,
+            requested: requested.clone(),
+            admitted: requested.clone(),
+            degraded: BTreeMap::new(),
+            carried_over: false,
         }
     }
 
-    /// Goes on with what was found the last time, where the services ask for as much as they did.
-    fn begun(wanted: &Desired, before: Option<&Self>) -> Self {
-        let mut fit = Self::whole(wanted);
-        let Some(before) = before.filter(|it| !it.lacking.is_empty() && it.is_as_large(wanted))
-        else {
-            return fit;
+    /// Starts an admission for `requested`. Carries over the previous degradations if the services
+    /// still need the same resources.
+    fn from_previous(requested: &DesiredState, previous: Option<&Self>) -> Self {
+        let mut admission = Self::admit_all(requested);
+        let Some(previous) = previous.filter(|admission| {
+            !admission.degraded.is_empty() && admission.has_same_resource_needs(requested)
+        }) else {
+            return admission;
         };
-        for (name, lack) in &before.lacking {
-            fit.lack(name.clone(), lack.clone());
+        for (name, degradation) in &previous.degraded {
+            admission.degrade_service(name.clone(), degradation.clone());
         }
-        fit.carried = true;
-        fit
+        admission.carried_over = true;
+        admission
     }
 
-    fn is_as_large(&self, wanted: &Desired) -> bool {
-        let size = |it: &Service| (it.algorithm, it.maglev_slots, it.source_ranges.len());
-        let all = |of: &Desired| -> Vec<_> {
-            let services = of.services.iter();
+    fn has_same_resource_needs(&self, requested: &DesiredState) -> bool {
+        let size = |service: &Service| {
+            (
+                service.algorithm,
+                service.maglev_slots,
+                service.source_ranges.len(),
+            )
+        };
+        let sizes = |state: &DesiredState| -> Vec<_> {
+            let services = state.services.iter();
             services
-                .map(|(name, it)| (name.clone(), size(it)))
+                .map(|(name, service)| (name.clone(), size(service)))
                 .collect()
         };
-        all(&self.wanted) == all(wanted)
+        sizes(&self.requested) == sizes(requested)
     }
 
-    /// Leaves out what an error is about.
-    fn do_without(&mut self, error: CompileError, before: Option<&Self>) -> Result<()> {
-        let found = match &error {
-            CompileError::NoSlots { service, .. } => {
-                let services = &self.desired.services;
+    /// Degrades the service that caused `error`. Returns the error if no single service caused it.
+    fn degrade_for_error(&mut self, error: CompileError, previous: Option<&Self>) -> Result<()> {
+        let culprit = match &error {
+            CompileError::SlotsExhausted { service, .. } => {
+                let services = &self.admitted.services;
                 let hashed = services
                     .get(service)
-                    .is_some_and(|it| it.algorithm.hashes());
-                let how = if hashed { How::Smaller } else { How::Not };
-                Some((service.clone(), how))
+                    .is_some_and(|service| service.algorithm.is_hash_based());
+                let fallback = if hashed {
+                    Fallback::UseRoundRobin
+                } else {
+                    Fallback::DropService
+                };
+                Some((service.clone(), fallback))
             }
-            CompileError::FrontendTwice { other: name, .. }
+            CompileError::DuplicateFrontend { second: name, .. }
             | CompileError::MixedProtocols(name)
-            | CompileError::NoServiceIndex(name) => Some((name.clone(), How::Not)),
-            CompileError::TooMany { what, .. } if *what == SOURCE_RANGES => {
-                self.most_guarded(before).map(|name| (name, How::Inside))
+            | CompileError::ServiceIndicesExhausted(name) => {
+                Some((name.clone(), Fallback::DropService))
             }
-            CompileError::NoBackendIndex { .. } | CompileError::TooMany { .. } => None,
+            CompileError::CapacityExceeded { resource, .. } if *resource == SOURCE_RANGES => self
+                .service_with_most_source_ranges(previous)
+                .map(|name| (name, Fallback::DropLoadBalancerFrontends)),
+            CompileError::BackendIndicesExhausted { .. }
+            | CompileError::CapacityExceeded { .. } => None,
         };
-        let Some((name, how)) = found.filter(|(it, _)| self.desired.services.contains_key(it))
+        let Some((name, fallback)) =
+            culprit.filter(|(name, _)| self.admitted.services.contains_key(name))
         else {
             return Err(error);
         };
-        let served = match how {
-            How::Smaller => "served by round robin",
-            How::Inside => "not served at its load balancer addresses",
-            How::Not => "not served",
+        let served = match fallback {
+            Fallback::UseRoundRobin => "served by round robin",
+            Fallback::DropLoadBalancerFrontends => "not served at its load balancer addresses",
+            Fallback::DropService => "not served",
         };
-        let what = format!("{name} is {served}: {error}");
-        self.lack(name, Lack { how, what });
+        let message = format!("{name} is {served}: {error}");
+        self.degrade_service(name, Degradation { fallback, message });
         Ok(())
     }
 
-    /// The service of most source ranges, of those that were not served with them if there is one.
-    fn most_guarded(&self, before: Option<&Self>) -> Option<ServiceName> {
-        let guards = |it: &Service| match it.frontends.is_empty() {
+    /// Returns the service with the most source ranges, preferring services that were not
+    /// previously served with that many.
+    fn service_with_most_source_ranges(&self, previous: Option<&Self>) -> Option<ServiceName> {
+        let range_count = |service: &Service| match service.frontends.is_empty() {
             true => 0,
-            false => it.source_ranges.len(),
+            false => service.source_ranges.len(),
         };
-        let served = |name: &ServiceName, ranges: usize| {
-            let before = before.and_then(|it| it.desired.services.get(name));
-            before.is_some_and(|it| guards(it) >= ranges)
+        let was_served = |name: &ServiceName, ranges: usize| {
+            let previous_service =
+                previous.and_then(|admission| admission.admitted.services.get(name));
+            previous_service.is_some_and(|service| range_count(service) >= ranges)
         };
-        let services = self.desired.services.iter();
-        let guarded = services.map(|(name, it)| (name, guards(it)));
-        let most = guarded
+        let services = self.admitted.services.iter();
+        let range_counts = services.map(|(name, service)| (name, range_count(service)));
+        let most = range_counts
             .filter(|(_, ranges)| *ranges > 0)
-            .max_by_key(|&(name, ranges)| (!served(name, ranges), ranges));
+            .max_by_key(|&(name, ranges)| (!was_served(name, ranges), ranges));
         most.map(|(name, _)| name.clone())
     }
 
-    fn lack(&mut self, name: ServiceName, lack: Lack) {
-        let services = &mut self.desired.services;
-        match lack.how {
-            How::Smaller => {
+    fn degrade_service(&mut self, name: ServiceName, degradation: Degradation) {
+        let services = &mut self.admitted.services;
+        match degradation.fallback {
+            Fallback::UseRoundRobin => {
                 if let Some(service) = services.get_mut(&name) {
                     service.algorithm = Algorithm::RoundRobin;
                 }
             }
-            How::Inside => {
+            Fallback::DropLoadBalancerFrontends => {
                 if let Some(service) = services.get_mut(&name) {
                     service.frontends.clear();
                 }
             }
-            How::Not => drop(services.remove(&name)),
+            Fallback::DropService => drop(services.remove(&name)),
         }
-        self.lacking.insert(name, lack);
+        self.degraded.insert(name, degradation);
     }
 }

@@ -1,4 +1,4 @@
-//! Which backend has which id, and how it is reached.
+//! Assigns backend IDs to endpoints, and builds the entries of the `BACKENDS` map.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashSet},
@@ -6,212 +6,257 @@ use std::{
 };
 
 use lb_common::{Backend, BackendId, Frontend, Mode, Port};
-use lb_model::{Condition, Node};
+use lb_model::{EndpointCondition, Node};
 
 use super::{
     CompileError, Result,
-    image::InUse,
-    variants::{Located, Part, PartName, Reach},
+    image::LiveMapState,
+    variants::{ForwardingPath, ResolvedEndpoint, ServiceVariant, VariantKey},
 };
 
-/// What makes two endpoints the same backend, whichever services name them.
+/// The identity of a backend. Endpoints with the same identity share one backend, even across
+/// services.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-struct Identity {
+struct BackendIdentity {
     addr: SocketAddr,
     protocol: u8,
-    reach: Reach,
+    path: ForwardingPath,
 }
 
-/// The backends that old flows alone go by: their endpoints are reached in another way now.
+/// Backends that only existing flows use, because new flows reach the same endpoint by a different
+/// forwarding path.
 #[derive(Default)]
-pub(super) struct Former(BTreeMap<Identity, BackendId>);
+pub(super) struct SupersededBackends(BTreeMap<BackendIdentity, BackendId>);
 
-/// Gives every endpoint, draining ones included, its id.
-pub(super) fn assign(
-    parts: &mut BTreeMap<PartName, Part<'_>>,
+/// Assigns a backend ID to every endpoint, including draining ones. Returns the superseded backends
+/// that existing flows still need.
+pub(super) fn assign_ids(
+    variants: &mut BTreeMap<VariantKey, ServiceVariant<'_>>,
     nodes: &BTreeMap<String, Node>,
-    in_use: &InUse,
-) -> Result<Former> {
-    let mut new = BTreeMap::new();
-    let mut others = Vec::new();
-    for part in parts.values_mut() {
-        let protocol = part.protocol as u8;
-        for it in &mut part.endpoints {
-            let identity = Identity::of(it, protocol);
-            let there = in_use.backends.at(identity.place());
-            for backend in there.filter(|it| it.alive != 0) {
-                if Identity::read(backend) != identity {
-                    others.push(backend);
-                } else if it.id.is_none() {
-                    it.id = backend.id;
+    live_state: &LiveMapState,
+) -> Result<SupersededBackends> {
+    let mut new_backends = BTreeMap::new();
+    let mut with_other_path = Vec::new();
+    for variant in variants.values_mut() {
+        let protocol = variant.protocol as u8;
+        for endpoint in &mut variant.endpoints {
+            let identity = BackendIdentity::from_endpoint(endpoint, protocol);
+            let live_backends = live_state.backends.for_endpoint(identity.endpoint_key());
+            for backend in live_backends.filter(|backend| backend.liveness != 0) {
+                if BackendIdentity::from_backend(backend) != identity {
+                    with_other_path.push(backend);
+                } else if endpoint.backend_id.is_none() {
+                    endpoint.backend_id = backend.id;
                 }
             }
-            if it.id.is_none() {
-                new.insert(identity, BackendId::NONE);
+            if endpoint.backend_id.is_none() {
+                new_backends.insert(identity, BackendId::NONE);
             }
         }
     }
-    let mut free = free(in_use);
-    for (identity, id) in &mut new {
-        let index = free.next().ok_or(CompileError::NoBackendIndex {
-            backend: identity.addr,
-        })?;
-        *id = in_use.next_id(index);
+    let mut free_indices = free_indices(live_state);
+    for (identity, id) in &mut new_backends {
+        let index = free_indices
+            .next()
+            .ok_or(CompileError::BackendIndicesExhausted {
+                backend: identity.addr,
+            })?;
+        *id = live_state.next_id(index);
     }
-    if !new.is_empty() {
-        for part in parts.values_mut() {
-            let protocol = part.protocol as u8;
-            for it in part.endpoints.iter_mut().filter(|it| it.id.is_none()) {
-                let id = new.get(&Identity::of(it, protocol));
-                it.id = id.copied().unwrap_or(BackendId::NONE);
+    if !new_backends.is_empty() {
+        for variant in variants.values_mut() {
+            let protocol = variant.protocol as u8;
+            for endpoint in variant
+                .endpoints
+                .iter_mut()
+                .filter(|endpoint| endpoint.backend_id.is_none())
+            {
+                let id = new_backends.get(&BackendIdentity::from_endpoint(endpoint, protocol));
+                endpoint.backend_id = id.copied().unwrap_or(BackendId::NONE);
             }
         }
     }
-    let mut left = BTreeMap::new();
-    if !others.is_empty() {
-        let parts = parts.values();
-        let wanted = parts.flat_map(|part| {
-            let protocol = part.protocol as u8;
-            let endpoints = part.endpoints.iter();
-            endpoints.map(move |it| Identity::of(it, protocol))
+    let mut unreferenced = BTreeMap::new();
+    if !with_other_path.is_empty() {
+        let variants = variants.values();
+        let referenced = variants.flat_map(|variant| {
+            let protocol = variant.protocol as u8;
+            let endpoints = variant.endpoints.iter();
+            endpoints.map(move |endpoint| BackendIdentity::from_endpoint(endpoint, protocol))
         });
-        let wanted: HashSet<Identity> = wanted.collect();
-        for backend in others {
-            let identity = Identity::read(backend);
-            if !wanted.contains(&identity) {
-                left.entry(identity).or_insert(backend.id);
+        let referenced: HashSet<BackendIdentity> = referenced.collect();
+        for backend in with_other_path {
+            let identity = BackendIdentity::from_backend(backend);
+            if !referenced.contains(&identity) {
+                unreferenced.entry(identity).or_insert(backend.id);
             }
         }
     }
-    Ok(Former::among(&left, parts, nodes))
+    Ok(SupersededBackends::from_unreferenced(
+        &unreferenced,
+        variants,
+        nodes,
+    ))
 }
 
-/// The indices that new backends may have, the best ones first: those of dead ones, so that the map
-/// stays dense, unless connections go on with such.
+/// Returns the indices available for new backends, best first. Indices of dead backends come first,
+/// to keep the map dense, or last if connections to removed backends are kept.
 ///
-/// One that still lives is not free, even if this compile gives it up: packets may be reading
-/// it until it has rested.
-fn free(in_use: &InUse) -> impl Iterator<Item = u32> {
-    let dead = |wanted: bool| wanted.then(|| in_use.backends.dead()).into_iter().flatten();
-    let last = in_use.leaves_gone;
-    let indices = dead(!last)
-        .chain(in_use.backends.unknown())
-        .chain(dead(last));
-    indices.filter(|index| !in_use.resting_backends.contains(index))
+/// The index of a live backend is not free even if this compile removes the backend, because
+/// packets may read the entry until its quarantine ends.
+fn free_indices(live_state: &LiveMapState) -> impl Iterator<Item = u32> {
+    let dead = |include: bool| {
+        include
+            .then(|| live_state.backends.dead_indices())
+            .into_iter()
+            .flatten()
+    };
+    let reuse_dead_last = live_state.keeps_removed_backend_flows;
+    let indices = dead(!reuse_dead_last)
+        .chain(live_state.backends.never_used_indices())
+        .chain(dead(reuse_dead_last));
+    indices.filter(|index| !live_state.quarantined_backends.contains(index))
 }
 
-/// The contents of map `BACKENDS`.
-pub(super) fn entries(
-    parts: &BTreeMap<PartName, Part<'_>>,
-    former: &Former,
+/// Returns the contents of the `BACKENDS` map.
+pub(super) fn build_entries(
+    variants: &BTreeMap<VariantKey, ServiceVariant<'_>>,
+    superseded: &SupersededBackends,
 ) -> BTreeMap<u32, Backend> {
     let endpoints = || {
-        let parts = parts.values();
-        parts.flat_map(|part| part.endpoints.iter().map(|it| (it, part.protocol as u8)))
+        let variants = variants.values();
+        variants.flat_map(|variant| {
+            variant
+                .endpoints
+                .iter()
+                .map(|endpoint| (endpoint, variant.protocol as u8))
+        })
     };
-    let is_sound = |it: &Located<'_>| it.endpoint.condition != Condition::Unhealthy;
-    let failed = endpoints().filter(|(it, _)| !is_sound(it));
-    let mut failed: BTreeSet<_> = failed.map(|(it, protocol)| (it.addr, protocol)).collect();
+    let is_healthy = |endpoint: &ResolvedEndpoint<'_>| {
+        endpoint.endpoint.condition != EndpointCondition::Unhealthy
+    };
+    let failed = endpoints().filter(|(endpoint, _)| !is_healthy(endpoint));
+    let mut failed: BTreeSet<_> = failed
+        .map(|(endpoint, protocol)| (endpoint.addr, protocol))
+        .collect();
     if !failed.is_empty() {
-        // Whom one service finds in order serves the others' flows, too.
-        for (it, protocol) in endpoints().filter(|(it, _)| is_sound(it)) {
-            failed.remove(&(it.addr, protocol));
+        // An endpoint that is healthy in any service keeps serving the flows of all services.
+        for (endpoint, protocol) in endpoints().filter(|(endpoint, _)| is_healthy(endpoint)) {
+            failed.remove(&(endpoint.addr, protocol));
         }
     }
-    let wanted = endpoints().map(|(it, protocol)| (Identity::of(it, protocol), it.id));
-    let former = former.0.iter().map(|(identity, id)| (*identity, *id));
+    let referenced = endpoints().map(|(endpoint, protocol)| {
+        (
+            BackendIdentity::from_endpoint(endpoint, protocol),
+            endpoint.backend_id,
+        )
+    });
+    let superseded = superseded.0.iter().map(|(identity, id)| (*identity, *id));
     let mut entries = BTreeMap::new();
-    for (identity, id) in wanted.chain(former) {
-        let mut backend = identity.entry(id);
+    for (identity, id) in referenced.chain(superseded) {
+        let mut backend = identity.to_backend(id);
         if failed.contains(&(identity.addr, identity.protocol)) {
-            backend.alive = Backend::FAILED;
+            backend.liveness = Backend::FAILED;
         }
         entries.insert(id.index(), backend);
     }
     entries
 }
 
-// === impl Identity ===
+// === impl BackendIdentity ===
 
-impl Identity {
-    /// The backend that an endpoint is.
-    fn of(it: &Located<'_>, protocol: u8) -> Self {
+impl BackendIdentity {
+    /// Returns the identity of the backend that serves `endpoint`.
+    fn from_endpoint(endpoint: &ResolvedEndpoint<'_>, protocol: u8) -> Self {
         Self {
-            addr: it.addr,
+            addr: endpoint.addr,
             protocol,
-            reach: it.reach,
+            path: endpoint.path,
         }
     }
 
-    /// Where it is, whichever way it is reached.
-    fn place(&self) -> Frontend {
+    /// Returns the backend's address, port and protocol, without the forwarding path.
+    fn endpoint_key(&self) -> Frontend {
         let (addr, port) = (self.addr.ip().into(), Port::new(self.addr.port()));
         Frontend::new(addr, port, self.protocol)
     }
 
-    fn read(backend: &Backend) -> Self {
+    fn from_backend(backend: &Backend) -> Self {
         Self {
             addr: SocketAddr::new(backend.addr.to_ip(), backend.port.get()),
             protocol: backend.protocol,
-            reach: match backend.mode() {
-                Mode::Local => Reach::Local,
-                Mode::Nat => Reach::Nat,
-                Mode::Dsr => Reach::Dsr(backend.via.to_ip()),
+            path: match backend.mode() {
+                Mode::Local => ForwardingPath::Local,
+                Mode::Nat => ForwardingPath::Nat,
+                Mode::Dsr => ForwardingPath::Dsr(backend.peer_addr.to_ip()),
             },
         }
     }
 
-    fn entry(&self, id: BackendId) -> Backend {
-        let Frontend { addr, port, .. } = self.place();
-        let by = |mode| Backend::new(id, addr, port, self.protocol, mode);
-        let mut backend = match self.reach {
-            Reach::Local => by(Mode::Local),
-            Reach::Nat => by(Mode::Nat),
-            Reach::Dsr(via) => by(Mode::Dsr).on_peer(via.into()),
+    fn to_backend(&self, id: BackendId) -> Backend {
+        let Frontend { addr, port, .. } = self.endpoint_key();
+        let with_mode = |mode| Backend::new(id, addr, port, self.protocol, mode);
+        let mut backend = match self.path {
+            ForwardingPath::Local => with_mode(Mode::Local),
+            ForwardingPath::Nat => with_mode(Mode::Nat),
+            ForwardingPath::Dsr(via) => with_mode(Mode::Dsr).with_peer_addr(via.into()),
         };
-        backend.alive = Backend::ALIVE;
+        backend.liveness = Backend::ALIVE;
         backend
     }
 }
 
-// === impl Former ===
+// === impl SupersededBackends ===
 
-impl Former {
-    /// Those of the backends that are `left`, wanted no more, by which endpoints elsewhere were
-    /// reached: flows go on the way that they began by, also where new ones take another.
-    fn among(
-        left: &BTreeMap<Identity, BackendId>,
-        parts: &BTreeMap<PartName, Part<'_>>,
+impl SupersededBackends {
+    /// Selects the `unreferenced` backends that lead to a remote endpoint that still exists.
+    /// Existing flows keep the forwarding path that they started with, even if new flows take
+    /// another.
+    fn from_unreferenced(
+        unreferenced: &BTreeMap<BackendIdentity, BackendId>,
+        variants: &BTreeMap<VariantKey, ServiceVariant<'_>>,
         nodes: &BTreeMap<String, Node>,
     ) -> Self {
-        let mut former = BTreeMap::new();
-        if left.is_empty() {
-            return Self(former);
+        let mut superseded = BTreeMap::new();
+        if unreferenced.is_empty() {
+            return Self(superseded);
         }
-        for part in parts.values() {
-            let elsewhere = part.endpoints.iter().filter(|it| !it.is_here());
-            for it in elsewhere {
-                let first = Identity {
-                    reach: Reach::Nat,
-                    ..Identity::of(it, part.protocol as u8)
+        for variant in variants.values() {
+            let remote_endpoints = variant
+                .endpoints
+                .iter()
+                .filter(|endpoint| !endpoint.is_local());
+            for endpoint in remote_endpoints {
+                let range_start = BackendIdentity {
+                    path: ForwardingPath::Nat,
+                    ..BackendIdentity::from_endpoint(endpoint, variant.protocol as u8)
                 };
-                let same =
-                    |other: &Identity| other.addr == first.addr && other.protocol == first.protocol;
-                let node = it.endpoint.node.as_ref().and_then(|name| nodes.get(name));
-                let others = left.range(first..).take_while(|(other, _)| same(other));
-                former.extend(others.filter_map(|(other, id)| {
-                    let was_way = match other.reach {
-                        Reach::Dsr(via) => node.is_some_and(|it| it.addresses.contains(&via)),
-                        Reach::Local | Reach::Nat => true,
+                let is_same_endpoint = |identity: &BackendIdentity| {
+                    identity.addr == range_start.addr && identity.protocol == range_start.protocol
+                };
+                let node = endpoint
+                    .endpoint
+                    .node
+                    .as_ref()
+                    .and_then(|name| nodes.get(name));
+                let candidates = unreferenced
+                    .range(range_start..)
+                    .take_while(|(identity, _)| is_same_endpoint(identity));
+                superseded.extend(candidates.filter_map(|(identity, id)| {
+                    let leads_to_endpoint = match identity.path {
+                        ForwardingPath::Dsr(via) => {
+                            node.is_some_and(|node| node.addresses.contains(&via))
+                        }
+                        ForwardingPath::Local | ForwardingPath::Nat => true,
                     };
-                    was_way.then_some((*other, *id))
+                    leads_to_endpoint.then_some((*identity, *id))
                 }));
             }
         }
-        Self(former)
+        Self(superseded)
     }
 
-    /// Their indices.
+    /// Returns the backend indices of the superseded backends.
     pub(super) fn indices(&self) -> BTreeSet<u32> {
         self.0.values().map(|id| id.index()).collect()
     }

@@ -1,4 +1,4 @@
-//! The output of `compile`: what every BPF map shall hold, as plain data.
+//! The output of `compile`: the contents of every BPF map, as plain data.
 
 mod backends;
 
@@ -10,179 +10,197 @@ use std::{
 use imbl::{OrdMap, OrdSet};
 use ipnet::IpNet;
 use lb_common::{
-    Addr, AddressUse, Backend, BackendId, Client, Device, Entry, Family, Frontend, NodePortUse,
-    Primary, Slot, SlotTable, config::MAX_SERVICES,
+    Addr, AddressRoles, Backend, BackendId, Device, Family, Frontend, FrontendValue, NodePortState,
+    ServiceClient, Slot, SlotTable, StatelessRevNat, config::MAX_SERVICES,
 };
 use lb_model::ServiceName;
 
-pub use self::backends::Backends;
+pub use self::backends::BackendTable;
 
-/// The contents of all maps that configuration decides.
+/// The contents of all BPF maps that depend on the configuration.
 ///
-/// A copy shares with the image that it is of all that is not changed in it, and two such are
-/// compared in the time that their differences take.
+/// A clone shares all unmodified entries with the original, so comparing two related images takes
+/// time proportional to their differences.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MapImage {
-    /// Map `ADDRESSES`.
-    pub addresses: OrdMap<Addr, AddressUse>,
-    /// Map `FRONTENDS`: the way to a service, by frontend.
-    pub frontends: OrdMap<Frontend, Entry>,
-    /// Map `NODE_PORTS`: the frontends that are node ports.
-    pub node_ports: OrdMap<Frontend, NodePortUse>,
-    /// Map `INTERNAL`: the service that a frontend is to sockets of the node.
-    pub internal: OrdMap<Frontend, u32>,
-    /// Map `SOURCES`: who may use the guarded frontends of a service.
-    pub sources: OrdSet<Network>,
-    /// Map `AFFINITY_TICKS`, by service index.
-    pub affinity: OrdMap<u32, u32>,
-    /// Map `SERVICES`, by service index; beside it the table for what peers hand over, where
-    /// that has any slots ([`lb_common::service::handover_table`]).
+    /// The `ADDRESSES` map: the flags of each address that the kernel program must recognize.
+    pub addresses: OrdMap<Addr, AddressRoles>,
+    /// The `FRONTENDS` map: the service index and flags of each frontend.
+    pub frontends: OrdMap<Frontend, FrontendValue>,
+    /// The `NODE_PORTS` map: the frontends that are node ports.
+    pub node_ports: OrdMap<Frontend, NodePortState>,
+    /// The `INTERNAL` map: the service index of each frontend that the node's own sockets can
+    /// connect to.
+    pub socket_frontends: OrdMap<Frontend, u32>,
+    /// The `SOURCES` map: the client networks that may use each service with source ranges.
+    pub source_ranges: OrdSet<SourceRangeKey>,
+    /// The `AFFINITY_TICKS` map: the session affinity timeout, by service index.
+    pub affinity_ticks: OrdMap<u32, u32>,
+    /// The `SERVICES` map: the slot table of each service, by service index. It also has the
+    /// non-empty tables for packets that peers forward by DSR
+    /// ([`lb_common::service::dsr_table_index`]).
     pub services: OrdMap<u32, SlotTable>,
-    /// The contents of every table that `services` names, by first slot: which backend flows
-    /// begin with, and whether all of them are recorded. What else a slot says of flows that
-    /// began earlier follows from what it said before ([`Slot::changed`]).
-    pub tables: OrdMap<u32, Arc<[Slot]>>,
-    /// Map `BACKENDS`, by [`BackendId::index`].
+    /// The slots of every table in `services`, keyed by the table's offset. A slot gives the
+    /// backend for new flows and whether all its flows need flow entries. The slot's state for
+    /// older flows is derived from its previous value ([`Slot::transition_to`]).
+    pub slots_by_offset: OrdMap<u32, Arc<[Slot]>>,
+    /// The `BACKENDS` map, keyed by [`BackendId::index`].
     pub backends: OrdMap<u32, Backend>,
-    /// Map `PRIMARIES`: local backends that packets reach, by their own address and port.
-    pub primaries: OrdMap<Frontend, Primary>,
-    /// Those of the backends, by index, that only flows of a time go by in which the endpoint was
-    /// reached in another way.
-    pub former: BTreeSet<u32>,
-    /// Map `PEERS`: addresses of other nodes, with that of this node's which they know.
+    /// The `PRIMARIES` map: the stateless reverse-NAT entry of each local backend that packets
+    /// reach, keyed by the backend's address and port.
+    pub stateless_rev_nat: OrdMap<Frontend, StatelessRevNat>,
+    /// The indices of the backends that only existing flows use, because new flows reach the same
+    /// endpoint by a different forwarding path.
+    pub superseded_backends: BTreeSet<u32>,
+    /// The `PEERS` map: each tunnel peer's address, with the local address that the peer knows this
+    /// node by.
     pub peers: OrdMap<Addr, Addr>,
-    /// Map `DEVICES`, by interface index.
+    /// The `DEVICES` map, keyed by interface index.
     pub devices: OrdMap<u32, Device>,
-    /// Which service has which index, for people.
-    pub names: OrdMap<u32, ServiceName>,
+    /// The service name for each service index, for display.
+    pub service_names: OrdMap<u32, ServiceName>,
 }
 
 impl MapImage {
-    /// Number of services, each of one port and family.
+    /// Returns the number of services in the kernel, where each port and family counts separately.
     pub fn service_count(&self) -> usize {
         self.services.range(..MAX_SERVICES as u32).count()
     }
 }
 
-/// A network that may use a service.
+/// A client network that may use a service: a key of the `SOURCES` LPM trie.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Network {
-    /// Bits of `client` that count, the service's 32 included.
-    pub bits: u32,
-    /// The service, and the network's first address.
-    pub client: Client,
+pub struct SourceRangeKey {
+    /// The prefix length of `client` in bits, including the 32 bits of the service index.
+    pub prefix_len: u32,
+    /// The service index and the network address.
+    pub client: ServiceClient,
 }
 
-impl Network {
-    /// The network `net` for the service with this index.
+impl SourceRangeKey {
+    /// Returns the key that allows `net` to use the service with index `service`.
     pub fn new(service: u32, net: IpNet) -> Self {
-        let before = match net {
-            IpNet::V4(_) => Client::V4_BITS,
-            IpNet::V6(_) => Client::V6_BITS,
+        let leading_bits = match net {
+            IpNet::V4(_) => ServiceClient::V4_PREFIX_OFFSET,
+            IpNet::V6(_) => ServiceClient::V6_PREFIX_OFFSET,
         };
         Self {
-            bits: before + u32::from(net.prefix_len()),
-            client: Client {
+            prefix_len: leading_bits + u32::from(net.prefix_len()),
+            client: ServiceClient {
                 service,
                 addr: net.network().into(),
             },
         }
     }
 
-    /// The network as people write it: `ADDRESS/LENGTH`.
-    pub fn net(&self) -> String {
+    /// Formats the network in CIDR notation: `ADDRESS/LENGTH`.
+    pub fn to_cidr(&self) -> String {
         let addr = self.client.addr;
-        let before = match addr.family() {
-            Family::V4 => Client::V4_BITS,
-            Family::V6 => Client::V6_BITS,
+        let leading_bits = match addr.family() {
+            Family::V4 => ServiceClient::V4_PREFIX_OFFSET,
+            Family::V6 => ServiceClient::V6_PREFIX_OFFSET,
         };
-        format!("{addr}/{}", self.bits.saturating_sub(before))
+        format!("{addr}/{}", self.prefix_len.saturating_sub(leading_bits))
     }
 }
 
-/// What is in use already, so that nothing that lives changes its number.
+/// The identifiers and entries that are already in use in the maps. `compile` needs them so that
+/// live objects keep their identifiers.
 ///
-/// Read off the live maps at start, afterwards the last image plus what is still
-/// within its grace period.
+/// At startup this is read from the live maps. Afterwards it is the last applied image plus
+/// everything that is still in its grace period.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct InUse {
-    /// What each address is in use for.
-    pub addresses: OrdMap<Addr, AddressUse>,
-    /// The way to a service that every frontend in force is.
-    pub frontends: OrdMap<Frontend, Entry>,
-    /// Service index of every frontend that is in force for sockets of the node.
-    pub internal: OrdMap<Frontend, u32>,
-    /// Slot table of every service in force.
+pub struct LiveMapState {
+    /// The current flags of each address in the `ADDRESSES` map.
+    pub addresses: OrdMap<Addr, AddressRoles>,
+    /// The service index and flags of every live frontend.
+    pub frontends: OrdMap<Frontend, FrontendValue>,
+    /// The service index of every live frontend for the node's own sockets.
+    pub socket_frontends: OrdMap<Frontend, u32>,
+    /// The slot table of every live service, by service index.
     pub services: OrdMap<u32, SlotTable>,
-    /// Every entry of map `BACKENDS` that was ever written, dead ones included: they
-    /// tell which generation an index has reached.
-    pub backends: Backends,
-    /// What replies of local backends are restored to.
-    pub primaries: OrdMap<Frontend, Primary>,
-    /// Backend indices, service indices and slot ranges `(first, length)` that were
-    /// given up so recently that a packet may still be reading them.
-    pub resting_backends: BTreeSet<u32>,
-    /// See [`Self::resting_backends`].
-    pub resting_services: BTreeSet<u32>,
-    /// See [`Self::resting_backends`].
-    pub resting_slots: BTreeMap<u32, u32>,
-    /// Whether connections go on with backends that are gone: then the index of such is
-    /// given out again last, and replies still come from its address.
-    pub leaves_gone: bool,
+    /// Every `BACKENDS` entry that was ever written. Dead entries are included, because they record
+    /// the generation that each index has reached.
+    pub backends: BackendTable,
+    /// The stateless reverse-NAT entries of local backends, keyed by the backend's address and
+    /// port.
+    pub stateless_rev_nat: OrdMap<Frontend, StatelessRevNat>,
+    /// Backend indices that were freed so recently that a packet may still be reading their
+    /// entries.
+    pub quarantined_backends: BTreeSet<u32>,
+    /// Service indices that were freed so recently that a packet may still be reading their
+    /// entries.
+    pub quarantined_services: BTreeSet<u32>,
+    /// Slot ranges (offset → length) that were freed so recently that a packet may still be reading
+    /// them.
+    pub quarantined_slots: BTreeMap<u32, u32>,
+    /// Whether existing connections to removed backends are kept. If so, the indices of those
+    /// backends are reused last, and replies from their addresses are still translated.
+    pub keeps_removed_backend_flows: bool,
 }
 
 impl MapImage {
-    /// The frontends by which sockets of the node reach a service, and packets do not:
-    /// cluster IPs, and where policies differ those that are another service to packets.
-    pub fn internal_of(&self, service: u32) -> impl Iterator<Item = &Frontend> {
-        let internal = self.internal.iter();
-        let there = internal.filter(move |(_, index)| **index == service);
-        there.map(|(frontend, _)| frontend).filter(move |frontend| {
-            let entry = self.frontends.get(*frontend);
-            entry.is_none_or(|entry| entry.service() != service)
-        })
+    /// Returns the frontends through which only the node's own sockets reach `service`: cluster
+    /// IPs, and frontends whose packets go to another service index because the traffic policies
+    /// differ.
+    pub fn socket_only_frontends(&self, service: u32) -> impl Iterator<Item = &Frontend> {
+        let socket_frontends = self.socket_frontends.iter();
+        let of_service = socket_frontends.filter(move |(_, index)| **index == service);
+        of_service
+            .map(|(frontend, _)| frontend)
+            .filter(move |frontend| {
+                let entry = self.frontends.get(*frontend);
+                entry.is_none_or(|entry| entry.service() != service)
+            })
     }
 }
 
-/// What comes in ascending order, in one that leaves the nodes of an ordered map of `imbl` full. A
-/// node that overflows is split in halves, and what follows in order never comes to the first: so
-/// every other entry goes first, and those between fill the halves.
-pub fn spread<T>(ascending: impl IntoIterator<Item = T>) -> impl Iterator<Item = T> {
+/// Reorders sorted items so that inserting them fills the nodes of an `imbl` ordered map
+/// completely.
+///
+/// A full node splits in half, and ascending insertions never go to the lower half. Every second
+/// item is therefore inserted first, and the remaining items then fill the halves.
+pub fn dense_insertion_order<T>(ascending: impl IntoIterator<Item = T>) -> impl Iterator<Item = T> {
     let numbered = ascending.into_iter().enumerate();
-    let (first, between): (Vec<_>, Vec<_>) = numbered.partition(|(number, _)| number % 2 == 0);
-    first.into_iter().chain(between).map(|(_, it)| it)
+    let (even, odd): (Vec<_>, Vec<_>) = numbered.partition(|(number, _)| number % 2 == 0);
+    even.into_iter().chain(odd).map(|(_, item)| item)
 }
 
-/// Where a backend is, whichever way it is reached.
-pub(super) fn place(backend: &Backend) -> Frontend {
+/// Returns a backend's address, port and protocol, without its forwarding mode.
+pub(super) fn endpoint_key(backend: &Backend) -> Frontend {
     Frontend::new(backend.addr, backend.port, backend.protocol)
 }
 
-impl InUse {
-    /// What is in use once `image` is in force and nothing rests.
+impl LiveMapState {
+    /// Returns the live state after `image` has been applied and all quarantines have ended.
     ///
-    /// Backends that died before are not part of an image: keep them beside it, or
-    /// their indices start again at a generation that flows may remember.
-    pub fn of(image: &MapImage) -> Self {
+    /// An image does not include dead backends. The caller must keep those separately, or their
+    /// indices restart at a generation that flow entries may still refer to.
+    pub fn from_image(image: &MapImage) -> Self {
         Self {
             addresses: image.addresses.clone(),
             frontends: image.frontends.clone(),
-            internal: image.internal.clone(),
+            socket_frontends: image.socket_frontends.clone(),
             services: image.services.clone(),
             backends: image.backends.values().copied().collect(),
-            primaries: image.primaries.clone(),
+            stateless_rev_nat: image.stateless_rev_nat.clone(),
             ..Self::default()
         }
     }
 
-    /// The backends that connections may go on with although `image` has them no more.
-    pub fn gone<'a>(&'a self, image: &'a MapImage) -> impl Iterator<Item = &'a Backend> {
-        let known = self.leaves_gone.then(|| self.backends.iter());
-        let known = known.into_iter().flatten();
-        known.filter(|it| !image.backends.contains_key(&it.id.index()))
+    /// Returns the backends that are not in `image` but may still have connections.
+    pub fn removed_backends<'a>(
+        &'a self,
+        image: &'a MapImage,
+    ) -> impl Iterator<Item = &'a Backend> {
+        let backends = self
+            .keeps_removed_backend_flows
+            .then(|| self.backends.iter());
+        let backends = backends.into_iter().flatten();
+        backends.filter(|backend| !image.backends.contains_key(&backend.id.index()))
     }
 
-    /// The id that `index` would carry if it were given to a new backend now.
+    /// Returns the ID that a new backend would get at `index`, using the next generation.
     pub fn next_id(&self, index: u32) -> BackendId {
         let generation = self
             .backends

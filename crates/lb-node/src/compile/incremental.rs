@@ -1,9 +1,9 @@
-//! Compiling again where nothing but endpoints of some services is another.
+//! Incremental compilation, for changes that affect only the endpoints of some services.
 //!
-//! That is what happens all day in a cluster, and it concerns the services that have these
-//! endpoints, whatever else there is. They are compiled as if there were no others, beside all
-//! that is in use; what comes of it takes the place of what was there of them. The rest would come
-//! out as it is: what is in use keeps its number.
+//! Endpoint changes are by far the most frequent changes in a cluster. The affected services are
+//! compiled on their own against the full live map state, and the result replaces their entries in
+//! the previous image. A full compile would leave the other entries unchanged, because live objects
+//! keep their identifiers.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashSet},
@@ -12,299 +12,364 @@ use std::{
 
 use imbl::OrdMap;
 use lb_common::{
-    Addr, AddressUse, Backend, Frontend, SlotTable,
-    config::{MAX_ADDRESSES, MAX_PRIMARIES, MAX_SERVICES},
-    service::handover_table,
+    Addr, AddressRoles, Backend, Frontend, SlotTable,
+    config::{MAX_ADDRESSES, MAX_REV_NAT_ENTRIES, MAX_SERVICES},
+    service::dsr_table_index,
 };
-use lb_model::{Census, Desired, Service, ServiceName, Shared, Surroundings};
+use lb_model::{DesiredState, EndpointCounts, NodeFacts, PersistentMap, Service, ServiceName};
 
 use super::{
-    Memo, Result, compile_with, image,
-    image::{InUse, MapImage},
-    key, stateless_rev_nat, whole,
+    CompileCache, Result, compile_full, compile_with_cache, frontend_key, image,
+    image::{LiveMapState, MapImage},
+    stateless_rev_nat,
 };
 
-/// The same as [`compile_with`], in the time that the services take whose endpoints have changed
-/// since `before` came to `image`; where more has changed, in that of all.
+/// Returns the same image as [`compile_with_cache`], but recompiles only the services whose
+/// endpoints have changed since `previous` was compiled into `image`. Falls back to a full compile
+/// if anything else has changed.
 ///
-/// `image` is in force: all that it has is among what is in use.
+/// `image` must have been applied, so that `live_state` includes all its entries.
 ///
 /// # Errors
-/// As [`compile_with`].
-pub fn compile_again(
-    (before, image): ((&Desired, &Surroundings), &MapImage),
-    (desired, surroundings): (&Desired, &Surroundings),
-    in_use: &InUse,
-    memo: &mut Memo,
+///
+/// Fails in the same cases as [`compile_with_cache`].
+pub fn compile_incremental(
+    (previous, image): ((&DesiredState, &NodeFacts), &MapImage),
+    (effective, node_facts): (&DesiredState, &NodeFacts),
+    live_state: &LiveMapState,
+    cache: &mut CompileCache,
 ) -> Result<MapImage> {
-    if let Some(change) = Change::between(before, (desired, surroundings), in_use) {
-        let now = (desired, surroundings);
-        let mut again = change.compile(image, now, in_use, memo);
-        if let Err(TooNarrow::Endpoints) = again {
-            again = change.widened().compile(image, now, in_use, memo);
+    if let Some(change) =
+        EndpointChange::between_states(previous, (effective, node_facts), live_state)
+    {
+        let current = (effective, node_facts);
+        let mut result = change.compile_and_merge(image, current, live_state, cache);
+        if let Err(ScopeTooNarrow::NeedsAllEndpoints) = result {
+            result = change
+                .with_all_endpoints()
+                .compile_and_merge(image, current, live_state, cache);
         }
-        if let Ok(image) = again {
+        if let Ok(image) = result {
             return Ok(image);
         }
     }
-    compile_with(desired, surroundings, in_use, memo)
+    compile_with_cache(effective, node_facts, live_state, cache)
 }
 
-/// Services with other endpoints than before, or with endpoints at another place.
+/// The services whose endpoints were added, removed or changed, or moved to or from this node.
 #[derive(Clone, Default)]
-struct Change<'a> {
-    /// As they were before and as they are now.
+struct EndpointChange<'a> {
+    /// The affected services, each as [previous version, current version].
     services: BTreeMap<&'a ServiceName, [&'a Service; 2]>,
-    /// The endpoints: what is known of each is worked out anew.
+    /// The changed endpoints, whose map entries are recomputed.
     endpoints: HashSet<Frontend>,
-    /// Their addresses.
+    /// The IP addresses of the changed endpoints.
     addresses: BTreeSet<IpAddr>,
 }
 
-/// Why a change takes more than what it is of.
+/// The reason why a change cannot be compiled within its current scope.
 #[derive(Debug, PartialEq)]
-enum TooNarrow {
-    /// Others of the same services' endpoints are concerned.
-    Endpoints,
-    /// More than endpoints is.
-    Altogether,
+enum ScopeTooNarrow {
+    /// Other endpoints of the same services are affected too.
+    NeedsAllEndpoints,
+    /// More than endpoints is affected, so all services must be compiled.
+    NeedsFullCompile,
 }
 
-impl<'a> Change<'a> {
-    /// None where anything else is another.
-    fn between(
-        before: (&'a Desired, &Surroundings),
-        now: (&'a Desired, &Surroundings),
-        in_use: &InUse,
+impl<'a> EndpointChange<'a> {
+    /// Computes the endpoint changes from `previous` to `current`. Returns `None` if anything else
+    /// has changed.
+    fn between_states(
+        previous: (&'a DesiredState, &NodeFacts),
+        current: (&'a DesiredState, &NodeFacts),
+        live_state: &LiveMapState,
     ) -> Option<Self> {
-        // Whom old flows go by outlives its services.
-        if in_use.leaves_gone || before.0.nodes != now.0.nodes {
+        // If connections to removed backends are kept, their entries outlive the services and need
+        // a full compile.
+        if live_state.keeps_removed_backend_flows || previous.0.nodes != current.0.nodes {
             return None;
         }
-        if !before.1.is_but_for_endpoints(now.1) {
+        if !previous.1.eq_ignoring_endpoints(current.1) {
             return None;
         }
         let mut change = Self::default();
-        for (name, before, now) in before.0.services.changes(&now.0.services)? {
-            if !before.is_but_for_endpoints(now) {
+        for (name, old_service, new_service) in
+            previous.0.services.changed_entries(&current.0.services)?
+        {
+            if !old_service.eq_ignoring_endpoints(new_service) {
                 return None;
             }
-            let endpoints = before.exchanged(now).map(|(at, ..)| at);
-            change.add(name, [before, now], endpoints)?;
+            let endpoints = old_service
+                .diff_endpoints(new_service)
+                .map(|(addr, ..)| addr);
+            change.add_service(name, [old_service, new_service], endpoints)?;
         }
-        let (before, here) = (&before.1.local_endpoints, &now.1.local_endpoints);
-        let moved: BTreeSet<_> = before.symmetric_difference(here).collect();
+        let (were_local, are_local) = (
+            &previous.1.local_endpoint_ips,
+            &current.1.local_endpoint_ips,
+        );
+        let moved: BTreeSet<_> = were_local.symmetric_difference(are_local).collect();
         if !moved.is_empty() {
-            let has_moved = |at: &SocketAddr| moved.contains(&at.ip());
-            let services = now.0.services.iter();
-            for (name, service) in services.filter(|it| it.1.endpoints.keys().any(has_moved)) {
-                let known = change.services.get(name).copied();
-                let endpoints = service.endpoints.keys().filter(|at| has_moved(at));
-                change.add(name, known.unwrap_or([service; 2]), endpoints)?;
+            let has_moved = |addr: &SocketAddr| moved.contains(&addr.ip());
+            let services = current.0.services.iter();
+            for (name, service) in services.filter(|entry| entry.1.endpoints.keys().any(has_moved))
+            {
+                let versions = change.services.get(name).copied();
+                let endpoints = service.endpoints.keys().filter(|addr| has_moved(addr));
+                change.add_service(name, versions.unwrap_or([service; 2]), endpoints)?;
             }
         }
         Some(change)
     }
 
-    /// Adds a service, as it was and as it is, with these of its endpoints; none where they are of
-    /// no protocol.
-    fn add(
+    /// Adds a service, as [previous version, current version], with its changed endpoints. Returns
+    /// `None` if the service has no frontend and therefore no protocol.
+    fn add_service(
         &mut self,
         name: &'a ServiceName,
-        service: [&'a Service; 2],
+        versions: [&'a Service; 2],
         endpoints: impl Iterator<Item = &'a SocketAddr>,
     ) -> Option<()> {
-        // Their frontends are the same.
-        let protocol = service[0].protocol()?;
+        // Both versions have the same frontends.
+        let protocol = versions[0].protocol()?;
         for &addr in endpoints {
             self.addresses.insert(addr.ip());
-            let endpoint = key(&lb_model::Frontend { addr, protocol });
+            let endpoint = frontend_key(&lb_model::Frontend { addr, protocol });
             self.endpoints.insert(endpoint);
         }
-        self.services.insert(name, service);
+        self.services.insert(name, versions);
         Some(())
     }
 
-    /// The same services with all endpoints that they had or have.
-    fn widened(&self) -> Self {
+    /// Returns a change that covers all previous and current endpoints of the same services.
+    fn with_all_endpoints(&self) -> Self {
         let mut wide = self.clone();
-        for (&name, &service) in &self.services {
-            let endpoints = service.into_iter().flat_map(|it| it.endpoints.keys());
-            // All of them are of a protocol.
-            wide.add(name, service, endpoints);
+        for (&name, &versions) in &self.services {
+            let endpoints = versions
+                .into_iter()
+                .flat_map(|service| service.endpoints.keys());
+            // This cannot fail: each of these services was already added, so it has a protocol.
+            wide.add_service(name, versions, endpoints);
         }
         wide
     }
 
-    /// What becomes of `image`.
-    fn compile(
+    /// Compiles the affected services and returns `image` with the result merged in.
+    fn compile_and_merge(
         &self,
         image: &MapImage,
-        (desired, surroundings): (&Desired, &Surroundings),
-        in_use: &InUse,
-        memo: &mut Memo,
-    ) -> Result<MapImage, TooNarrow> {
-        let Memo { tables, census } = memo;
-        tables.begin_part();
-        census.follow(&desired.services);
-        let desired = self.part(desired, image, in_use, census);
-        let Ok((part, parts)) = whole(&desired, surroundings, in_use, tables) else {
-            return Err(TooNarrow::Altogether);
+        (effective, node_facts): (&DesiredState, &NodeFacts),
+        live_state: &LiveMapState,
+        cache: &mut CompileCache,
+    ) -> Result<MapImage, ScopeTooNarrow> {
+        let CompileCache {
+            maglev_tables,
+            endpoint_counts,
+        } = cache;
+        maglev_tables.begin_incremental_compile();
+        endpoint_counts.update(&effective.services);
+        let affected = self.affected_state(effective, image, live_state, endpoint_counts);
+        let Ok((partial_image, variants)) =
+            compile_full(&affected, node_facts, live_state, maglev_tables)
+        else {
+            return Err(ScopeTooNarrow::NeedsFullCompile);
         };
-        // Where none is ready any more others take new flows, and they are other backends by that.
-        let services = parts.values();
-        let services = services.filter(|it| self.services.contains_key(it.name));
-        let mut indices = services.flat_map(|it| it.endpoints.iter().map(|it| it.id.index()));
-        let same = indices.all(|index| {
-            let now = part.backends.get(&index);
-            now.is_none_or(|it| self.has(it)) || now == image.backends.get(&index)
+        // When no endpoint is ready any more, other endpoints start to take new flows, which
+        // changes their backend entries too.
+        let services = variants.values();
+        let services = services.filter(|variant| self.services.contains_key(variant.name));
+        let mut indices = services.flat_map(|variant| {
+            variant
+                .endpoints
+                .iter()
+                .map(|endpoint| endpoint.backend_id.index())
         });
-        let Some(mut merged) = self.merge(image, part, in_use) else {
-            return Err(TooNarrow::Altogether);
+        let others_unchanged = indices.all(|index| {
+            let new_backend = partial_image.backends.get(&index);
+            new_backend.is_none_or(|backend| self.includes_backend(backend))
+                || new_backend == image.backends.get(&index)
+        });
+        let Some(mut merged) = self.merge_into_image(image, partial_image, live_state) else {
+            return Err(ScopeTooNarrow::NeedsFullCompile);
         };
-        if !same {
-            return Err(TooNarrow::Endpoints);
+        if !others_unchanged {
+            return Err(ScopeTooNarrow::NeedsAllEndpoints);
         }
-        stateless_rev_nat::record(&mut merged, &parts);
+        stateless_rev_nat::flag_stateful_frontends(&mut merged, &variants);
         Ok(merged)
     }
 
-    /// These services, those that have endpoints at the same addresses, and those that replies
-    /// of such are restored to, though they may have left them: what is in use has more of these
-    /// than the image.
-    fn part(
+    /// Returns the part of the desired state that must be recompiled: the changed services, the
+    /// services with endpoints at the same IP addresses, and the services that own the stateless
+    /// reverse-NAT frontends of the changed endpoints.
+    ///
+    /// An endpoint may already have left such a service, so these frontends come from `live_state`,
+    /// which keeps them for longer than the image does.
+    fn affected_state(
         &self,
-        desired: &Desired,
+        effective: &DesiredState,
         image: &MapImage,
-        in_use: &InUse,
-        census: &Census,
-    ) -> Desired {
-        let primaries = self.endpoints.iter();
-        let primaries = primaries.filter_map(|it| Some((in_use.primaries.get(it)?, it.protocol)));
-        let owners = primaries.filter_map(|(to, protocol)| {
-            let frontend = Frontend::new(to.addr, to.port, protocol);
-            image.names.get(&image.frontends.get(&frontend)?.service())
+        live_state: &LiveMapState,
+        endpoint_counts: &EndpointCounts,
+    ) -> DesiredState {
+        let rev_nat_entries = self.endpoints.iter();
+        let rev_nat_entries = rev_nat_entries.filter_map(|endpoint| {
+            Some((
+                live_state.stateless_rev_nat.get(endpoint)?,
+                endpoint.protocol,
+            ))
+        });
+        let owners = rev_nat_entries.filter_map(|(target, protocol)| {
+            let frontend = Frontend::new(target.addr, target.port, protocol);
+            image
+                .service_names
+                .get(&image.frontends.get(&frontend)?.service())
         });
         let names = self.services.keys().copied().chain(owners);
         let names: BTreeSet<&ServiceName> = names.collect();
-        let own = |ip: IpAddr| self.services.values().map(move |[_, it]| it.at(ip).count());
-        let mut addresses = self.addresses.iter();
-        let services = if addresses.any(|&ip| census.count(ip) > own(ip).sum()) {
-            let concerned = |name: &ServiceName, service: &Service| {
-                names.contains(name) || service.is_at(&self.addresses)
-            };
-            desired.services.filtered(concerned)
-        } else {
-            let mut named = Shared::<ServiceName, _>::default();
-            for name in &names {
-                named.share(name, &desired.services);
-            }
-            named
+        let count_in_changed = |ip: IpAddr| {
+            self.services
+                .values()
+                .map(move |[_, service]| service.endpoints_at(ip).count())
         };
-        Desired {
+        let mut addresses = self.addresses.iter();
+        let services =
+            if addresses.any(|&ip| endpoint_counts.count(ip) > count_in_changed(ip).sum()) {
+                let is_affected = |name: &ServiceName, service: &Service| {
+                    names.contains(name) || service.has_endpoint_at_any(&self.addresses)
+                };
+                effective.services.filtered(is_affected)
+            } else {
+                let mut selected = PersistentMap::<ServiceName, _>::default();
+                for name in &names {
+                    selected.insert_shared_from(name, &effective.services);
+                }
+                selected
+            };
+        DesiredState {
             services,
-            nodes: desired.nodes.clone(),
-            ..Desired::default()
+            nodes: effective.nodes.clone(),
+            ..DesiredState::default()
         }
     }
 
-    fn has(&self, backend: &Backend) -> bool {
-        self.endpoints.contains(&image::place(backend))
+    fn includes_backend(&self, backend: &Backend) -> bool {
+        self.endpoints.contains(&image::endpoint_key(backend))
     }
 
-    /// `image` with what these services came to, compiled alone; none where more than their
-    /// endpoints would differ.
-    fn merge(&self, image: &MapImage, part: MapImage, in_use: &InUse) -> Option<MapImage> {
-        // They are what they were, by the same frontends: alone they have no fewer than among all,
-        // as frontends are no matter of endpoints, and what another one is given is no node port.
-        let same = part
-            .names
+    /// Returns `image` with the entries of the changed services replaced by those in
+    /// `partial_image`. Returns `None` if more than their endpoints would differ, or if the result
+    /// exceeds a map's capacity.
+    fn merge_into_image(
+        &self,
+        image: &MapImage,
+        partial_image: MapImage,
+        live_state: &LiveMapState,
+    ) -> Option<MapImage> {
+        // The services must keep their indices and frontends. Compiled on their own, they cannot
+        // have fewer frontends than in a full compile: frontends do not depend on endpoints, and
+        // other services can only take node port frontends away.
+        let ids_unchanged = partial_image
+            .service_names
             .iter()
-            .all(|(it, name)| image.names.get(it) == Some(name));
-        let mut by_packets = part.frontends.iter();
-        let same = same
-            && by_packets.all(|(it, entry)| {
-                let before = image.frontends.get(it);
+            .all(|(index, name)| image.service_names.get(index) == Some(name));
+        let mut packet_frontends = partial_image.frontends.iter();
+        let ids_unchanged = ids_unchanged
+            && packet_frontends.all(|(frontend, entry)| {
+                let before = image.frontends.get(frontend);
                 before.is_some_and(|before| before.service() == entry.service())
             });
-        let mut by_sockets = part.internal.iter();
-        if !same || !by_sockets.all(|(it, index)| image.internal.get(it) == Some(index)) {
+        let mut socket_frontends = partial_image.socket_frontends.iter();
+        if !ids_unchanged
+            || !socket_frontends
+                .all(|(frontend, index)| image.socket_frontends.get(frontend) == Some(index))
+        {
             return None;
         }
         let mut merged = image.clone();
-        let own = part.names.iter();
-        let own = own.filter(|(_, name)| self.services.contains_key(*name));
-        let tables = own.flat_map(|(&index, _)| [index, handover_table(index)]);
-        let tables: Vec<u32> = tables.collect();
-        for index in &tables {
-            let before = merged.services.remove(index);
-            let now = part.services.get(index);
-            let is_empty = |table: Option<&SlotTable>| table.is_none_or(|it| it.is_empty());
-            // Whether addresses are claimed and answer goes by it.
-            if *index < MAX_SERVICES as u32 && is_empty(before.as_ref()) != is_empty(now) {
+        let changed_services = partial_image.service_names.iter();
+        let changed_services =
+            changed_services.filter(|(_, name)| self.services.contains_key(*name));
+        let table_indices =
+            changed_services.flat_map(|(&index, _)| [index, dsr_table_index(index)]);
+        let table_indices: Vec<u32> = table_indices.collect();
+        for index in &table_indices {
+            let old_table = merged.services.remove(index);
+            let new_table = partial_image.services.get(index);
+            let is_empty = |table: Option<&SlotTable>| table.is_none_or(|table| table.is_empty());
+            // Whether a table is empty decides whether the service's addresses are announced and
+            // answer pings.
+            if *index < MAX_SERVICES as u32 && is_empty(old_table.as_ref()) != is_empty(new_table) {
                 return None;
             }
-            if let Some(table) = before.filter(|it| !it.is_empty()) {
-                merged.tables.remove(&table.offset());
+            if let Some(table) = old_table.filter(|table| !table.is_empty()) {
+                merged.slots_by_offset.remove(&table.offset());
             }
         }
-        for index in tables {
-            if let Some(&table) = part.services.get(&index) {
+        for index in table_indices {
+            if let Some(&table) = partial_image.services.get(&index) {
                 merged.services.insert(index, table);
-                if let Some(slots) = part.tables.get(&table.offset()) {
-                    merged.tables.insert(table.offset(), slots.clone());
+                if let Some(slots) = partial_image.slots_by_offset.get(&table.offset()) {
+                    merged.slots_by_offset.insert(table.offset(), slots.clone());
                 }
             }
         }
         for &endpoint in &self.endpoints {
-            for known in in_use.backends.at(endpoint) {
-                let index = known.id.index();
-                let theirs = image.backends.get(&index);
-                if theirs.is_some_and(|it| image::place(it) == endpoint) {
-                    merged.former.remove(&index);
+            for live_backend in live_state.backends.for_endpoint(endpoint) {
+                let index = live_backend.id.index();
+                let in_image = image.backends.get(&index);
+                if in_image.is_some_and(|backend| image::endpoint_key(backend) == endpoint) {
+                    merged.superseded_backends.remove(&index);
                     merged.backends.remove(&index);
                 }
             }
-            merged.primaries.remove(&endpoint);
+            merged.stateless_rev_nat.remove(&endpoint);
         }
-        for (index, backend) in part.backends.into_iter().filter(|(_, it)| self.has(it)) {
-            if part.former.contains(&index) {
-                merged.former.insert(index);
+        for (index, backend) in partial_image
+            .backends
+            .into_iter()
+            .filter(|(_, backend)| self.includes_backend(backend))
+        {
+            if partial_image.superseded_backends.contains(&index) {
+                merged.superseded_backends.insert(index);
             }
             merged.backends.insert(index, backend);
         }
-        let primaries = part.primaries.into_iter();
+        let rev_nat_entries = partial_image.stateless_rev_nat.into_iter();
         merged
-            .primaries
-            .extend(primaries.filter(|(at, _)| self.endpoints.contains(at)));
-        for (frontend, entry) in part.frontends {
+            .stateless_rev_nat
+            .extend(rev_nat_entries.filter(|(endpoint, _)| self.endpoints.contains(endpoint)));
+        for (frontend, entry) in partial_image.frontends {
             if merged.frontends.get(&frontend) != Some(&entry) {
                 merged.frontends.insert(frontend, entry);
             }
         }
         for &ip in &self.addresses {
             let addr = Addr::from(ip);
-            let is_backend = |uses: &OrdMap<Addr, AddressUse>| {
-                let found = uses.get(&addr);
-                found.is_some_and(|it| it.contains(AddressUse::LOCAL_BACKEND))
+            let is_backend = |address_flags: &OrdMap<Addr, AddressRoles>| {
+                let found = address_flags.get(&addr);
+                found.is_some_and(|flags| flags.contains(AddressRoles::LOCAL_BACKEND))
             };
-            match (is_backend(&merged.addresses), is_backend(&part.addresses)) {
+            match (
+                is_backend(&merged.addresses),
+                is_backend(&partial_image.addresses),
+            ) {
                 (false, true) => {
                     let usage = merged.addresses.entry(addr).or_default();
-                    *usage = usage.with(AddressUse::LOCAL_BACKEND);
+                    *usage = usage.with(AddressRoles::LOCAL_BACKEND);
                 }
                 (true, false) => {
                     let usage = merged.addresses.entry(addr).or_default();
-                    *usage = usage.without(AddressUse::LOCAL_BACKEND);
-                    if *usage == AddressUse::default() {
+                    *usage = usage.without(AddressRoles::LOCAL_BACKEND);
+                    if *usage == AddressRoles::default() {
                         merged.addresses.remove(&addr);
                     }
                 }
                 _ => {}
             }
         }
-        let fits =
-            merged.addresses.len() <= MAX_ADDRESSES && merged.primaries.len() <= MAX_PRIMARIES;
+        let fits = merged.addresses.len() <= MAX_ADDRESSES
+            && merged.stateless_rev_nat.len() <= MAX_REV_NAT_ENTRIES;
         fits.then_some(merged)
     }
 }

@@ -1,72 +1,77 @@
-//! Maglev tables, and those that were built the last time.
+//! Builds Maglev lookup tables, and caches them between compiles.
 //!
-//! A table is a function of its endpoints with their weights, the seed and its size, and
-//! takes longer to build than all else about a service. Which ones are at hand decides how
-//! long compiling takes, never what comes of it.
+//! A table is a function of its weighted endpoints, the seed and its size. Building it is the most
+//! expensive part of compiling a service. The cache affects only the speed of a compile, never its
+//! output.
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
-use lb_common::maglev::{self, Cursor};
+use lb_common::maglev::{self, Permutation};
 
-/// Maglev tables that need not be built again.
+/// A cache of Maglev lookup tables.
 #[derive(Debug, Default)]
-pub(super) struct Tables {
-    /// Those that are at hand.
-    known: BTreeMap<Input, Turns>,
-    /// The one that each service has, by its table's index.
-    used: BTreeMap<u32, Turns>,
+pub(super) struct MaglevCache {
+    /// The cached tables, keyed by their inputs.
+    by_input: BTreeMap<MaglevInput, LookupTable>,
+    /// The table that each service currently uses, by service index. These references keep tables
+    /// from being evicted.
+    by_service: BTreeMap<u32, LookupTable>,
 }
 
-/// By slot, whose it is among a service's endpoints.
-pub(super) type Turns = Arc<[u32]>;
+/// A lookup table that maps each slot to a position in the service's list of endpoints.
+pub(super) type LookupTable = Arc<[u32]>;
 
-/// All that a table depends on: the endpoints by address with their weights, the seed, and how many
-/// slots there are.
-type Input = (Vec<(SocketAddr, u32)>, u64, u32);
+/// The inputs that determine a Maglev table: the (address, weight) of each endpoint, the seed, and
+/// the number of slots.
+type MaglevInput = (Vec<(SocketAddr, u32)>, u64, u32);
 
-impl Tables {
-    /// Begins a compile of all services: none has a table yet, and those of before are at hand.
-    pub(super) fn begin(&mut self) {
-        self.begin_part();
-        self.used.clear();
+impl MaglevCache {
+    /// Starts a full compile. Every service releases its table, but the tables of the previous
+    /// compile stay cached.
+    pub(super) fn begin_full_compile(&mut self) {
+        self.begin_incremental_compile();
+        self.by_service.clear();
     }
 
-    /// Begins one of some services: the others keep theirs. What nobody has is forgotten.
-    pub(super) fn begin_part(&mut self) {
-        // One reference is the map's own.
-        self.known.retain(|_, turns| Arc::strong_count(turns) > 1);
+    /// Starts an incremental compile. Services keep their tables, and tables that no service uses
+    /// are evicted.
+    pub(super) fn begin_incremental_compile(&mut self) {
+        // The cache itself holds one reference.
+        self.by_input
+            .retain(|_, table| Arc::strong_count(table) > 1);
     }
 
-    /// The table of some endpoints with weights above 0, sorted by address, for the service whose
-    /// table has this index.
-    pub(super) fn of(
+    /// Returns the table for `endpoints`, building it if it is not cached, and records that the
+    /// service at `index` uses it. `endpoints` must be sorted by address and have weights above 0.
+    pub(super) fn get_or_build(
         &mut self,
         index: u32,
         endpoints: Vec<(SocketAddr, u32)>,
         seed: u64,
         slots: u32,
-    ) -> Turns {
-        let known = self.known.entry((endpoints, seed, slots));
-        let turns =
-            known.or_insert_with_key(|(endpoints, seed, slots)| build(endpoints, *seed, *slots));
-        self.used.insert(index, Arc::clone(turns));
-        Arc::clone(turns)
+    ) -> LookupTable {
+        let entry = self.by_input.entry((endpoints, seed, slots));
+        let table = entry
+            .or_insert_with_key(|(endpoints, seed, slots)| build_table(endpoints, *seed, *slots));
+        self.by_service.insert(index, Arc::clone(table));
+        Arc::clone(table)
     }
 }
 
-/// Builds a table, the endpoints named by `address:port`, so that every node computes the
-/// same.
-fn build(endpoints: &[(SocketAddr, u32)], seed: u64, slots: u32) -> Turns {
-    // The permutations need a prime of at least three; no other size comes this far.
-    if endpoints.is_empty() || !maglev::LADDER.contains(&slots) {
-        return Turns::default();
+/// Builds a Maglev table. Endpoints are hashed as `address:port`, so every node computes the same
+/// table.
+fn build_table(endpoints: &[(SocketAddr, u32)], seed: u64, slots: u32) -> LookupTable {
+    // The permutations need a prime size of at least three. Other sizes are rejected before they
+    // get here.
+    if endpoints.is_empty() || !maglev::TABLE_SIZES.contains(&slots) {
+        return LookupTable::default();
     }
     let mut cursors: Vec<_> = endpoints
         .iter()
-        .map(|(addr, weight)| Cursor::new(addr.to_string().as_bytes(), *weight, seed, slots))
+        .map(|(addr, weight)| Permutation::new(addr.to_string().as_bytes(), *weight, seed, slots))
         .collect();
     let mut table = vec![maglev::EMPTY; slots as usize];
-    maglev::populate(&mut table, &mut cursors);
+    maglev::populate_table(&mut table, &mut cursors);
     table.into()
 }
 
@@ -74,71 +79,73 @@ fn build(endpoints: &[(SocketAddr, u32)], seed: u64, slots: u32) -> Turns {
 mod tests {
     use super::*;
 
-    fn endpoints(n: u8) -> Vec<(SocketAddr, u32)> {
+    fn weighted_endpoints(n: u8) -> Vec<(SocketAddr, u32)> {
         let addr = |i| SocketAddr::from(([10, 0, 0, i], 80));
         (1..=n).map(|i| (addr(i), 1 + u32::from(i % 2))).collect()
     }
 
-    /// Has tables for services of so many endpoints, each with its seed.
-    fn have(tables: &mut Tables, wanted: &[(u32, u8, u64)]) -> Vec<Turns> {
-        let wanted = wanted.iter();
-        wanted
+    /// Requests a table for each (service index, number of endpoints, seed), and compares it with a
+    /// newly built one.
+    fn request_tables(cache: &mut MaglevCache, services: &[(u32, u8, u64)]) -> Vec<LookupTable> {
+        let services = services.iter();
+        services
             .map(|&(index, n, seed)| {
-                let table = tables.of(index, endpoints(n), seed, 1_021);
-                assert_eq!(table, build(&endpoints(n), seed, 1_021));
+                let table = cache.get_or_build(index, weighted_endpoints(n), seed, 1_021);
+                assert_eq!(table, build_table(&weighted_endpoints(n), seed, 1_021));
                 table
             })
             .collect()
     }
 
-    /// By where they are, as no test is to keep one alive.
-    fn places(tables: &[Turns]) -> Vec<*const u32> {
-        tables.iter().map(|it| it.as_ptr()).collect()
+    /// Identifies tables by pointer, so that the test holds no reference that would keep them
+    /// cached.
+    fn table_pointers(tables_in_use: &[LookupTable]) -> Vec<*const u32> {
+        tables_in_use.iter().map(|table| table.as_ptr()).collect()
     }
 
     #[test]
-    fn a_table_is_built_once_for_as_long_as_it_is_used() {
-        let mut tables = Tables::default();
-        let mut compile = |wanted: &[(u32, u8, u64)]| {
-            tables.begin();
-            places(&have(&mut tables, wanted))
+    fn a_table_stays_cached_while_a_service_uses_it() {
+        let mut cache = MaglevCache::default();
+        let mut compile = |services: &[(u32, u8, u64)]| {
+            cache.begin_full_compile();
+            table_pointers(&request_tables(&mut cache, services))
         };
         let first = compile(&[(0, 3, 1), (1, 4, 1), (2, 3, 1)]);
-        assert_eq!(first[0], first[2], "of two services");
+        assert_eq!(first[0], first[2], "two services share one table");
         let second = compile(&[(0, 3, 1), (1, 3, 2)]);
         assert_eq!(first[0], second[0]);
         assert_ne!(second[0], second[1], "another seed");
         compile(&[]);
         compile(&[]);
-        assert!(tables.known.is_empty(), "nobody has any");
+        assert!(cache.by_input.is_empty(), "unused tables are evicted");
     }
 
     #[test]
-    fn where_some_services_are_compiled_the_others_keep_their_tables_and_no_others_stay() {
-        let mut tables = Tables::default();
-        tables.begin();
-        let whole = places(&have(&mut tables, &[(0, 3, 1), (1, 4, 1)]));
-        // Of one service, again and again.
+    fn incremental_compile_keeps_tables_of_other_services_and_evicts_unused_ones() {
+        let mut cache = MaglevCache::default();
+        cache.begin_full_compile();
+        let initial = table_pointers(&request_tables(&mut cache, &[(0, 3, 1), (1, 4, 1)]));
+        // Change the endpoints of one service repeatedly.
         for n in 5..9 {
-            tables.begin_part();
-            have(&mut tables, &[(1, n, 1)]);
+            cache.begin_incremental_compile();
+            request_tables(&mut cache, &[(1, n, 1)]);
         }
-        tables.begin_part();
-        assert_eq!(tables.known.len(), 2);
-        let last = places(&have(&mut tables, &[(1, 8, 1)]));
-        tables.begin();
-        let again = places(&have(&mut tables, &[(0, 3, 1), (1, 8, 1)]));
-        assert_eq!(again, [whole[0], last[0]], "nothing is built");
+        cache.begin_incremental_compile();
+        assert_eq!(cache.by_input.len(), 2);
+        let last = table_pointers(&request_tables(&mut cache, &[(1, 8, 1)]));
+        cache.begin_full_compile();
+        let recompiled = table_pointers(&request_tables(&mut cache, &[(0, 3, 1), (1, 8, 1)]));
+        assert_eq!(recompiled, [initial[0], last[0]], "nothing is built");
     }
 
     #[test]
-    fn another_weight_is_another_table() {
-        let mut tables = Tables::default();
-        let light = have(&mut tables, &[(0, 4, 1)]);
-        let mut heavier = endpoints(4);
+    fn changing_a_weight_builds_a_different_table() {
+        let mut cache = MaglevCache::default();
+        let light = request_tables(&mut cache, &[(0, 4, 1)]);
+        let mut heavier = weighted_endpoints(4);
         heavier[0].1 = 9;
-        let table = tables.of(0, heavier.clone(), 1, 1_021);
-        assert_eq!(table, build(&heavier, 1, 1_021));
+        let table = cache.get_or_build(0, heavier.clone(), 1, 1_021);
+        assert_eq!(table, build_table(&heavier, 1, 1_021));
         assert_ne!(table, light[0]);
     }
 }

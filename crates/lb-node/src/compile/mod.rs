@@ -1,13 +1,14 @@
-//! Desired state and what is in use → the contents of every map. Pure.
+//! Compiles the desired state and the live map state into the contents of every BPF map.
 //!
-//! No I/O, no clock, no randomness: equal input gives equal bytes. What is in use
-//! keeps its number: a frontend its service index, a backend its id, a service its
-//! place in the slots while its table keeps its length, algorithm and hash. What is new
-//! takes the lowest number that neither lives nor rests; a backend that of one that is gone before
-//! any that nobody had, or after those where connections go on with such.
+//! The compiler is pure: it uses no I/O, clock or randomness, so equal input gives equal bytes.
+//! Live objects keep their identifiers. A frontend keeps its service index and a backend its ID. A
+//! slot table keeps its offset as long as its length, algorithm and hash function stay the same.
 //!
-//! A service of both families is two to the kernel, each with its own table, and so is
-//! one that serves packets by another policy than sockets of the node ([`parts`]).
+//! A new object gets the lowest index that is neither live nor quarantined. A new backend reuses
+//! the index of a removed backend first, or last if connections to removed backends are kept.
+//!
+//! A dual-stack service becomes two services in the kernel, each with its own slot table. So does a
+//! service whose traffic policies for packets and for the node's sockets differ ([`variants`]).
 
 mod admission;
 mod backends;
@@ -29,385 +30,449 @@ use std::{
 use imbl::OrdMap;
 use ipnet::IpNet;
 use lb_common::{
-    Addr, AddressUse, Device, Entry, Family, Frontend, Mode, NodePortUse, Port, Slot, SlotTable,
-    SnatSource,
+    Addr, AddressRoles, Device, Family, Frontend, FrontendValue, Mode, NodePortState, Port, Slot,
+    SlotTable, SnatSource,
     config::{
-        MAX_ADDRESSES, MAX_BACKENDS, MAX_DEVICES, MAX_FRONTENDS, MAX_INTERNAL, MAX_PEERS,
-        MAX_PRIMARIES, MAX_SERVICES, MAX_SLOTS, MAX_SOURCES,
+        MAX_ADDRESSES, MAX_BACKENDS, MAX_DEVICES, MAX_FRONTENDS, MAX_PEERS, MAX_REV_NAT_ENTRIES,
+        MAX_SERVICES, MAX_SLOTS, MAX_SOCKET_FRONTENDS, MAX_SOURCE_RANGES,
     },
-    service::handover_table,
+    service::dsr_table_index,
 };
-use lb_model::{Census, Desired, DeviceFacts, Service, ServiceName, Snat, Surroundings};
+use lb_model::{DesiredState, DeviceFacts, EndpointCounts, NodeFacts, Service, ServiceName, Snat};
 
 pub use self::{
-    admission::{Fit, Lack, compile_fitting},
-    incremental::compile_again,
-    variants::is_here,
+    admission::{Admission, Degradation, compile_with_admission},
+    incremental::compile_incremental,
+    variants::is_on_this_node,
 };
 use self::{
-    image::{InUse, MapImage, Network, spread},
-    maglev::Tables,
-    slots::Space,
-    variants::{Part, PartName, Parts},
+    image::{LiveMapState, MapImage, SourceRangeKey, dense_insertion_order},
+    maglev::MaglevCache,
+    slots::SlotAllocator,
+    variants::{ServiceVariant, ServiceVariants, VariantKey},
 };
 
-/// What one compile leaves to the next. It decides how long that takes, never what comes of it.
+/// Intermediate results that one compile keeps for the next. They affect only the speed of a
+/// compile, never its output.
 #[derive(Debug)]
-pub struct Memo {
-    tables: Tables,
-    /// All endpoints.
-    census: Census,
+pub struct CompileCache {
+    maglev_tables: MaglevCache,
+    /// The number of endpoints at each IP address, over all services.
+    endpoint_counts: EndpointCounts,
 }
 
-impl Default for Memo {
+impl Default for CompileCache {
     fn default() -> Self {
         Self {
-            tables: Tables::default(),
-            census: Census::of(|_| true),
+            maglev_tables: MaglevCache::default(),
+            endpoint_counts: EndpointCounts::with_filter(|_| true),
         }
     }
 }
 
 type Result<T, E = CompileError> = std::result::Result<T, E>;
 
-/// Why a desired state does not fit into the maps.
+/// The reason why a desired state cannot be compiled into the maps.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CompileError {
-    /// Two services want the same frontend.
-    #[error("{frontend} is a frontend of both {one} and {other}; remove it from one of them")]
-    FrontendTwice {
-        /// What both want.
+    /// Two services have the same frontend.
+    #[error("{frontend} is a frontend of both {first} and {second}; remove it from one of them")]
+    DuplicateFrontend {
+        /// The frontend that both services have.
         frontend: lb_model::Frontend,
-        /// The first by name.
-        one: ServiceName,
-        /// The second by name.
-        other: ServiceName,
+        /// The service that was assigned the frontend first.
+        first: ServiceName,
+        /// The service that conflicts with the first.
+        second: ServiceName,
     },
-    /// A slot names one backend, and a backend has one protocol.
+    /// A service has frontends of several protocols. That is impossible, because a slot refers to
+    /// one backend and a backend has one protocol.
     #[error("{0} has frontends of several protocols; make a service for each protocol")]
     MixedProtocols(ServiceName),
-    /// No free run of slots is long enough.
+    /// No free range of slots is long enough for a service's table.
     #[error(
-        "no room for the {wanted} slots of {service}: there are {MAX_SLOTS} in total; use smaller \
+        "no room for the {required} slots of {service}: there are {MAX_SLOTS} in total; use smaller \
          tables for large services (annotation naru.dev/maglev-slots, or maglev_slots in a \
          configuration file), or use round-robin"
     )]
-    NoSlots {
-        /// The first service that found no room.
+    SlotsExhausted {
+        /// The first service whose table did not fit.
         service: ServiceName,
-        /// The length of its table.
-        wanted: u32,
+        /// The number of slots in the service's table.
+        required: u32,
     },
     /// Every service index is in use.
     #[error(
         "no service index left for {0}: the limit is {MAX_SERVICES} service ports; remove some"
     )]
-    NoServiceIndex(ServiceName),
+    ServiceIndicesExhausted(ServiceName),
     /// Every backend index is in use.
     #[error(
         "no backend index left for {backend}: the limit is {max} backends, including recently \
          removed ones; remove some services or endpoints",
         max = MAX_BACKENDS - 1
     )]
-    NoBackendIndex {
-        /// The first backend that found none.
+    BackendIndicesExhausted {
+        /// The first backend that could not get an index.
         backend: SocketAddr,
     },
-    /// A map has fewer entries than are wanted.
-    #[error("{wanted} {what}, but the limit is {max}; remove some services")]
-    TooMany {
-        /// What there are too many of.
-        what: &'static str,
-        /// How many.
-        wanted: usize,
-        /// How many fit.
+    /// A map would need more entries than its capacity allows.
+    #[error("{required} {resource}, but the limit is {max}; remove some services")]
+    CapacityExceeded {
+        /// The kind of entry, in plural, such as "frontends".
+        resource: &'static str,
+        /// The number of entries needed.
+        required: usize,
+        /// The capacity of the map.
         max: usize,
     },
 }
 
-/// What services have of which one alone may have too many.
+/// The resource name of source ranges in capacity errors. This is the only such limit that can be
+/// blamed on a single service.
 const SOURCE_RANGES: &str = "source ranges";
 
-/// Works out what every map shall hold.
-pub fn compile(desired: &Desired, surroundings: &Surroundings, in_use: &InUse) -> Result<MapImage> {
-    compile_with(desired, surroundings, in_use, &mut Memo::default())
-}
-
-/// The same, with what an earlier one has left.
-pub fn compile_with(
-    desired: &Desired,
-    surroundings: &Surroundings,
-    in_use: &InUse,
-    memo: &mut Memo,
+/// Computes the contents of every map from the `effective` state: the desired state with addresses
+/// assigned, and with health checks and drains applied.
+pub fn compile(
+    effective: &DesiredState,
+    node_facts: &NodeFacts,
+    live_state: &LiveMapState,
 ) -> Result<MapImage> {
-    memo.tables.begin();
-    whole(desired, surroundings, in_use, &mut memo.tables).map(|(image, _)| image)
+    compile_with_cache(
+        effective,
+        node_facts,
+        live_state,
+        &mut CompileCache::default(),
+    )
 }
 
-/// The same, with the parts that it is of.
-fn whole<'a>(
-    desired: &'a Desired,
-    surroundings: &Surroundings,
-    in_use: &InUse,
-    tables: &mut Tables,
-) -> Result<(MapImage, BTreeMap<PartName, Part<'a>>)> {
-    // A service without a frontend cannot be reached and takes no room.
-    let Parts {
-        mut parts,
-        owners,
-        internal,
-    } = variants::parts(desired, surroundings, in_use)?;
-    let indices = services::indices(&parts, in_use)?;
-    let former = backends::assign(&mut parts, &desired.nodes, in_use)?;
+/// Compiles all services like [`compile`], reusing the Maglev tables in `cache`.
+pub fn compile_with_cache(
+    effective: &DesiredState,
+    node_facts: &NodeFacts,
+    live_state: &LiveMapState,
+    cache: &mut CompileCache,
+) -> Result<MapImage> {
+    cache.maglev_tables.begin_full_compile();
+    compile_full(effective, node_facts, live_state, &mut cache.maglev_tables)
+        .map(|(image, _)| image)
+}
+
+/// Compiles all services. Returns the map image and the service variants that it was built from.
+fn compile_full<'a>(
+    effective: &'a DesiredState,
+    node_facts: &NodeFacts,
+    live_state: &LiveMapState,
+    maglev_tables: &mut MaglevCache,
+) -> Result<(MapImage, BTreeMap<VariantKey, ServiceVariant<'a>>)> {
+    // A service without frontends is unreachable, so it gets no variant and uses no map entries.
+    let ServiceVariants {
+        mut variants,
+        packet_owners,
+        socket_owners,
+    } = variants::split_into_variants(effective, node_facts, live_state)?;
+    let service_indices = services::assign_indices(&variants, live_state)?;
+    let superseded = backends::assign_ids(&mut variants, &effective.nodes, live_state)?;
 
     let mut image = MapImage {
-        former: former.indices(),
+        superseded_backends: superseded.indices(),
         ..MapImage::default()
     };
-    let open = place(&mut image, &parts, &indices, surroundings, (in_use, tables))?;
-    let backends = backends::entries(&parts, &former).into_iter();
+    let accepts_new_flows = build_slot_tables(
+        &mut image,
+        &variants,
+        &service_indices,
+        node_facts,
+        (live_state, maglev_tables),
+    )?;
+    let backends = backends::build_entries(&variants, &superseded).into_iter();
     let backends = backends.map(|(index, mut backend)| {
-        backend.open = open.get(index as usize).is_some_and(|it| *it).into();
+        backend.accepts_new_flows = accepts_new_flows
+            .get(index as usize)
+            .is_some_and(|accepts| *accepts)
+            .into();
         (index, backend)
     });
-    image.backends = spread(backends).collect();
-    image.primaries = stateless_rev_nat::primaries(&stateless_rev_nat::Reached {
-        parts: &parts,
-        owners: &owners,
-        indices: &indices,
-        surroundings,
-        in_use,
+    image.backends = dense_insertion_order(backends).collect();
+    image.stateless_rev_nat = stateless_rev_nat::build_entries(&stateless_rev_nat::RevNatInputs {
+        variants: &variants,
+        packet_owners: &packet_owners,
+        service_indices: &service_indices,
+        node_facts,
+        live_state,
     });
-    for (frontend, name) in owners {
-        let (index, service) = (indices[&name], parts[&name].service);
-        // Ranges are for the service's own addresses, and for those of their family, as kube-proxy has
-        // it.
-        let own = service.frontends.contains(&frontend);
+    for (frontend, variant_key) in packet_owners {
+        let (index, service) = (
+            service_indices[&variant_key],
+            variants[&variant_key].service,
+        );
+        // As with kube-proxy, source ranges apply only to load balancer addresses, and only the
+        // ranges of the same family count.
+        let is_load_balancer_frontend = service.frontends.contains(&frontend);
         let node_port = variants::node_port_use(service, &frontend);
-        if node_port != NodePortUse::NONE {
-            image.node_ports.insert(key(&frontend), node_port);
+        if node_port != NodePortState::NONE {
+            image.node_ports.insert(frontend_key(&frontend), node_port);
         }
-        let guarded = own && ranges(service, name.family).next().is_some();
+        let has_source_ranges = is_load_balancer_frontend
+            && source_ranges(service, variant_key.family).next().is_some();
+        image.frontends.insert(
+            frontend_key(&frontend),
+            FrontendValue::new(index, has_source_ranges),
+        );
+    }
+    stateless_rev_nat::flag_backends_with_target(&mut image);
+    stateless_rev_nat::flag_stateful_frontends(&mut image, &variants);
+    for (frontend, variant_key) in socket_owners {
         image
-            .frontends
-            .insert(key(&frontend), Entry::new(index, guarded));
+            .socket_frontends
+            .insert(frontend_key(&frontend), service_indices[&variant_key]);
     }
-    stateless_rev_nat::restore(&mut image);
-    stateless_rev_nat::record(&mut image, &parts);
-    for (frontend, name) in internal {
-        image.internal.insert(key(&frontend), indices[&name]);
-    }
-    for (name, part) in &parts {
-        image.names.insert(indices[name], part.name.clone());
-        if !part.frontends.is_empty() {
-            let ranges = ranges(part.service, name.family);
-            let networks = ranges.map(|&net| Network::new(indices[name], net));
-            image.sources.extend(networks);
+    for (variant_key, variant) in &variants {
+        image
+            .service_names
+            .insert(service_indices[variant_key], variant.name.clone());
+        if !variant.packet_frontends.is_empty() {
+            let ranges = source_ranges(variant.service, variant_key.family);
+            let networks =
+                ranges.map(|&net| SourceRangeKey::new(service_indices[variant_key], net));
+            image.source_ranges.extend(networks);
         }
-        if let Some(timeout) = part.service.affinity {
-            image.affinity.insert(indices[name], ticks(timeout));
-        }
-    }
-    let reached = parts.values().filter(|part| !part.frontends.is_empty());
-    let reached = reached.flat_map(|part| &part.endpoints);
-    let reached = reached.map(|it| it.addr.ip().into()).collect();
-    let mut addresses = addresses(&image, &reached, surroundings, in_use);
-    for (name, part) in &parts {
-        // Where no backend takes new flows, the address is left to a node that has one.
-        if !image.services[&indices[name]].is_empty() {
-            announce(&mut addresses, part);
+        if let Some(timeout) = variant.service.affinity_timeout {
+            image
+                .affinity_ticks
+                .insert(service_indices[variant_key], duration_to_ticks(timeout));
         }
     }
-    image.addresses = spread(addresses).collect();
+    let packet_variants = variants
+        .values()
+        .filter(|variant| !variant.packet_frontends.is_empty());
+    let packet_endpoints = packet_variants.flat_map(|variant| &variant.endpoints);
+    let packet_backend_ips = packet_endpoints
+        .map(|endpoint| endpoint.addr.ip().into())
+        .collect();
+    let mut addresses = compute_address_flags(&image, &packet_backend_ips, node_facts, live_state);
+    for (variant_key, variant) in &variants {
+        // If no backend accepts new flows, leave the announcement to a node that has a usable
+        // backend.
+        if !image.services[&service_indices[variant_key]].is_empty() {
+            mark_announced(&mut addresses, variant);
+        }
+    }
+    image.addresses = dense_insertion_order(addresses).collect();
     let frontends = image.frontends.iter().map(|(frontend, entry)| {
         let usage = image.addresses.get(&frontend.addr);
-        let source = usage.is_some_and(|usage| {
-            usage.contains(AddressUse::SNAT) || usage.contains(AddressUse::HOST)
+        let is_source_address = usage.is_some_and(|usage| {
+            usage.contains(AddressRoles::SNAT) || usage.contains(AddressRoles::HOST)
         });
-        (*frontend, entry.source(source))
+        (*frontend, entry.with_receives_replies(is_source_address))
     });
-    image.frontends = spread(frontends).collect();
-    image.devices = devices(surroundings);
-    let tunnels = surroundings.tunnels.values().flatten();
+    image.frontends = dense_insertion_order(frontends).collect();
+    image.devices = compile_devices(node_facts);
+    let tunnels = node_facts.tunnel_peers.values().flatten();
     image.peers = tunnels
-        .map(|(&peer, &own)| (Addr::from(peer), Addr::from(own)))
+        .map(|(&peer, &local)| (Addr::from(peer), Addr::from(local)))
         .collect();
-    within("addresses of other nodes", image.peers.len(), MAX_PEERS)?;
-    within("addresses", image.addresses.len(), MAX_ADDRESSES)?;
-    within(SOURCE_RANGES, image.sources.len(), MAX_SOURCES)?;
-    within("frontends", image.frontends.len(), MAX_FRONTENDS)?;
-    within("frontends of sockets", image.internal.len(), MAX_INTERNAL)?;
-    within("interfaces", image.devices.len(), MAX_DEVICES)?;
-    within("local backends", image.primaries.len(), MAX_PRIMARIES)?;
-    Ok((image, parts))
+    check_capacity("addresses of other nodes", image.peers.len(), MAX_PEERS)?;
+    check_capacity("addresses", image.addresses.len(), MAX_ADDRESSES)?;
+    check_capacity(SOURCE_RANGES, image.source_ranges.len(), MAX_SOURCE_RANGES)?;
+    check_capacity("frontends", image.frontends.len(), MAX_FRONTENDS)?;
+    check_capacity(
+        "frontends of sockets",
+        image.socket_frontends.len(),
+        MAX_SOCKET_FRONTENDS,
+    )?;
+    check_capacity("interfaces", image.devices.len(), MAX_DEVICES)?;
+    check_capacity(
+        "local backends",
+        image.stateless_rev_nat.len(),
+        MAX_REV_NAT_ENTRIES,
+    )?;
+    Ok((image, variants))
 }
 
-/// The networks of a family that may use a service; none: all.
-fn ranges(service: &Service, family: Family) -> impl Iterator<Item = &IpNet> {
-    let all = service.source_ranges.iter();
-    all.filter(move |net| Family::of(net.addr()) == family)
+/// Returns the service's source ranges of one family. An empty result allows all clients.
+fn source_ranges(service: &Service, family: Family) -> impl Iterator<Item = &IpNet> {
+    let ranges = service.source_ranges.iter();
+    ranges.filter(move |net| Family::of(net.addr()) == family)
 }
 
-/// Fills the slot tables and gives each its place. Tells which backends are in one, by index: those
-/// take new flows.
-fn place(
+/// Builds the slot tables and allocates a range of slots for each. Returns, by backend index,
+/// whether the backend is in any table and therefore accepts new flows.
+fn build_slot_tables(
     image: &mut MapImage,
-    parts: &BTreeMap<PartName, Part<'_>>,
-    indices: &BTreeMap<PartName, u32>,
-    surroundings: &Surroundings,
-    (in_use, known): (&InUse, &mut Tables),
+    variants: &BTreeMap<VariantKey, ServiceVariant<'_>>,
+    service_indices: &BTreeMap<VariantKey, u32>,
+    node_facts: &NodeFacts,
+    (live_state, maglev_tables): (&LiveMapState, &mut MaglevCache),
 ) -> Result<Vec<bool>> {
-    let mut space = Space::new(in_use);
-    let tables = parts.iter().flat_map(|(name, part)| {
-        let index = indices[name];
-        let chosen = slots::chosen(part);
-        let handed = part.handed(&chosen);
-        let whole = (part, index, chosen);
-        let further = (part, handover_table(index), handed);
-        [Some(whole), Some(further).filter(|it| !it.2.is_empty())]
+    let mut allocator = SlotAllocator::new(live_state);
+    let tables = variants.iter().flat_map(|(variant_key, variant)| {
+        let index = service_indices[variant_key];
+        let active = slots::active_endpoints(variant);
+        let dsr_endpoints = variant.dsr_target_endpoints(&active);
+        let main_table = (variant, index, active);
+        let dsr_table = (variant, dsr_table_index(index), dsr_endpoints);
+        [
+            Some(main_table),
+            Some(dsr_table).filter(|table| !table.2.is_empty()),
+        ]
     });
-    let mut open = vec![false; MAX_BACKENDS];
-    for (part, index, chosen) in tables.flatten() {
-        // Worked out once for each endpoint: a table may have thousands of slots for one.
-        let hashed = part.service.algorithm.hashes();
-        let computes = part.computes(surroundings);
-        let own: Vec<Slot> = chosen
+    let mut accepts_new_flows = vec![false; MAX_BACKENDS];
+    for (variant, index, active) in tables.flatten() {
+        // Compute the slot value once per endpoint, because a table may repeat it thousands of
+        // times.
+        let hashed = variant.service.algorithm.is_hash_based();
+        let can_be_stateless = variant.can_be_stateless(node_facts);
+        let endpoint_slots: Vec<Slot> = active
             .iter()
-            .map(|it| {
-                let unrecorded =
-                    computes && stateless_rev_nat::goes_alone(it.mode(), part.protocol);
-                Slot::settled(it.id).recorded(hashed && !unrecorded)
+            .map(|endpoint| {
+                let is_stateless = can_be_stateless
+                    && stateless_rev_nat::supports_stateless_flows(
+                        endpoint.mode(),
+                        variant.protocol,
+                    );
+                Slot::stateless(endpoint.backend_id).with_always_tracked(hashed && !is_stateless)
             })
             .collect();
-        let turns = slots::order((part, index), &chosen, surroundings, known);
-        let own_slot = |&turn: &u32| own.get(turn as usize).copied();
-        let table: Vec<Slot> = turns.iter().filter_map(own_slot).collect();
+        let lookup_table =
+            slots::build_lookup_table((variant, index), &active, node_facts, maglev_tables);
+        let slot_for = |&position: &u32| endpoint_slots.get(position as usize).copied();
+        let table: Vec<Slot> = lookup_table.iter().filter_map(slot_for).collect();
         let len = table.len() as u32;
-        let algorithm = part.service.algorithm;
+        let algorithm = variant.service.algorithm;
         if len == 0 {
-            let none = match part.is_elsewhere() {
-                true => SlotTable::elsewhere(algorithm),
+            let empty_table = match variant.is_blocked_by_local_policy() {
+                true => SlotTable::empty_with_remote_backends(algorithm),
                 false => SlotTable::new(0, 0, algorithm),
             };
-            image.services.insert(index, none);
+            image.services.insert(index, empty_table);
             continue;
         }
-        let full = || CompileError::NoSlots {
-            service: part.name.clone(),
-            wanted: len,
+        let slots_exhausted = || CompileError::SlotsExhausted {
+            service: variant.name.clone(),
+            required: len,
         };
-        let affine = part.service.affinity.is_some();
-        let kept = in_use
+        let has_affinity = variant.service.affinity_timeout.is_some();
+        let reusable_offset = live_state
             .services
             .get(&index)
             .filter(|live| live.len() == len && live.algorithm() == algorithm)
-            // By another hash, flows are on other slots.
-            .filter(|live| live.is_affine() == affine)
+            // Session affinity uses a different hash, which maps flows to different slots.
+            .filter(|live| live.has_affinity() == has_affinity)
             .map(|live| live.offset());
-        let offset = match kept {
+        let offset = match reusable_offset {
             Some(offset) => offset,
-            None => space.take(len).ok_or_else(full)?,
+            None => allocator.allocate(len).ok_or_else(slots_exhausted)?,
         };
-        let place = SlotTable::new(offset, len, algorithm).affine(affine);
-        image.services.insert(index, place);
+        let slot_table = SlotTable::new(offset, len, algorithm).with_affinity(has_affinity);
+        image.services.insert(index, slot_table);
         for slot in &table {
-            if let Some(open) = open.get_mut(slot.current().index() as usize) {
-                *open = true;
+            if let Some(accepts) = accepts_new_flows.get_mut(slot.current().index() as usize) {
+                *accepts = true;
             }
         }
-        image.tables.insert(offset, table.into());
+        image.slots_by_offset.insert(offset, table.into());
     }
-    Ok(open)
+    Ok(accepts_new_flows)
 }
 
-/// An address that is for `nat` flows alone: nobody else answers for it.
-const DEDICATED: AddressUse = AddressUse::VIP
-    .with(AddressUse::PINGED)
-    .with(AddressUse::ANNOUNCED);
+/// The address flags of a dedicated SNAT address. No host owns such an address, so Naru announces
+/// it and answers pings.
+const DEDICATED_SNAT_FLAGS: AddressRoles = AddressRoles::VIP
+    .with(AddressRoles::ANSWERS_PING)
+    .with(AddressRoles::ANNOUNCED);
 
-/// What every address means to the program, which sends packets to those of `reached`.
-fn addresses(
+/// Computes the flags of every address that the kernel program must recognize. `packet_backend_ips`
+/// holds the backends that packets, as opposed to local sockets, can be sent to.
+fn compute_address_flags(
     image: &MapImage,
-    reached: &BTreeSet<Addr>,
-    surroundings: &Surroundings,
-    in_use: &InUse,
-) -> BTreeMap<Addr, AddressUse> {
-    let here = image.backends.values();
-    let here = here.filter(|backend| backend.mode() == Mode::Local);
-    let here: BTreeSet<Addr> = here.map(|backend| backend.addr).collect();
-    // Most of them, all at once.
-    let mut addresses: BTreeMap<Addr, AddressUse> = here
-        .intersection(reached)
-        .map(|addr| (*addr, AddressUse::LOCAL_BACKEND))
+    packet_backend_ips: &BTreeSet<Addr>,
+    node_facts: &NodeFacts,
+    live_state: &LiveMapState,
+) -> BTreeMap<Addr, AddressRoles> {
+    let local_backends = image.backends.values();
+    let local_backends = local_backends.filter(|backend| backend.mode() == Mode::Local);
+    let local_backends: BTreeSet<Addr> = local_backends.map(|backend| backend.addr).collect();
+    // Local backends make up most of the entries, so build the map from them in bulk.
+    let mut addresses: BTreeMap<Addr, AddressRoles> = local_backends
+        .intersection(packet_backend_ips)
+        .map(|addr| (*addr, AddressRoles::LOCAL_BACKEND))
         .collect();
-    let mut mark = |addr: Addr, what: AddressUse| {
+    let mut add_flags = |addr: Addr, flags: AddressRoles| {
         let entry = addresses.entry(addr).or_default();
-        *entry = entry.with(what);
+        *entry = entry.with(flags);
     };
     for (frontend, entry) in &image.frontends {
-        mark(frontend.addr, AddressUse::VIP);
-        if surroundings.host_addresses.contains(&frontend.addr.to_ip()) {
-            mark(frontend.addr, AddressUse::HOST);
+        add_flags(frontend.addr, AddressRoles::VIP);
+        if node_facts.host_addresses.contains(&frontend.addr.to_ip()) {
+            add_flags(frontend.addr, AddressRoles::HOST);
             continue;
         }
         let table = image.services.get(&entry.service());
         if table.is_some_and(|table| !table.is_empty()) {
-            mark(frontend.addr, AddressUse::PINGED);
+            add_flags(frontend.addr, AddressRoles::ANSWERS_PING);
         }
     }
-    for facts in surroundings.devices.values() {
+    for facts in node_facts.devices.values() {
         for source in [&facts.snat_v4, &facts.snat_v6].into_iter().flatten() {
-            mark(source.addr.into(), AddressUse::SNAT);
-            if !surroundings.host_addresses.contains(&source.addr) {
-                mark(source.addr.into(), DEDICATED);
+            add_flags(source.addr.into(), AddressRoles::SNAT);
+            if !node_facts.host_addresses.contains(&source.addr) {
+                add_flags(source.addr.into(), DEDICATED_SNAT_FLAGS);
             }
         }
     }
-    // Open flows keep their source when an interface gets a better one, as with a new IPv6 prefix.
-    for own in surroundings.host_addresses.iter().map(|it| Addr::from(*it)) {
-        if in_use
+    // Existing flows keep their SNAT address when the interface gets a better one, for example from
+    // a new IPv6 prefix.
+    for host_addr in node_facts.host_addresses.iter().map(|ip| Addr::from(*ip)) {
+        if live_state
             .addresses
-            .get(&own)
-            .is_some_and(|it| it.contains(AddressUse::SNAT))
+            .get(&host_addr)
+            .is_some_and(|flags| flags.contains(AddressRoles::SNAT))
         {
-            mark(own, AddressUse::SNAT);
+            add_flags(host_addr, AddressRoles::SNAT);
         }
     }
-    for &own in surroundings.tunnels.values().flat_map(BTreeMap::values) {
-        mark(own.into(), AddressUse::TUNNEL);
+    for &local in node_facts.tunnel_peers.values().flat_map(BTreeMap::values) {
+        add_flags(local.into(), AddressRoles::TUNNEL);
     }
-    for backend in in_use.gone(image) {
+    for backend in live_state.removed_backends(image) {
         if backend.mode() == Mode::Local {
-            mark(backend.addr, AddressUse::LOCAL_BACKEND);
+            add_flags(backend.addr, AddressRoles::LOCAL_BACKEND);
         }
     }
     addresses
 }
 
-/// Marks the addresses that the node may claim for a part. The host's own it has already,
-/// and external ones are somebody else's to bring here.
-fn announce(addresses: &mut BTreeMap<Addr, AddressUse>, part: &Part<'_>) {
-    for frontend in part.frontends.intersection(&part.service.frontends) {
+/// Marks the variant's load balancer addresses as ones that this node may announce. Skips host
+/// addresses, which the kernel answers for, and external IPs, which something else routes here.
+fn mark_announced(addresses: &mut BTreeMap<Addr, AddressRoles>, variant: &ServiceVariant<'_>) {
+    for frontend in variant
+        .packet_frontends
+        .intersection(&variant.service.frontends)
+    {
         if let Some(usage) = addresses.get_mut(&frontend.addr.ip().into())
-            && !usage.contains(AddressUse::HOST)
+            && !usage.contains(AddressRoles::HOST)
         {
-            *usage = usage.with(AddressUse::ANNOUNCED);
+            *usage = usage.with(AddressRoles::ANNOUNCED);
         }
     }
 }
 
-/// What map `DEVICES` shall hold.
-pub fn devices(surroundings: &Surroundings) -> OrdMap<u32, Device> {
-    let devices = surroundings.devices.iter();
-    devices.map(|(&i, facts)| (i, device(facts))).collect()
+/// Returns the contents of the `DEVICES` map.
+pub fn compile_devices(node_facts: &NodeFacts) -> OrdMap<u32, Device> {
+    let devices = node_facts.devices.iter();
+    devices
+        .map(|(&i, facts)| (i, compile_device(facts)))
+        .collect()
 }
 
-fn device(facts: &DeviceFacts) -> Device {
+fn compile_device(facts: &DeviceFacts) -> Device {
     let source = |snat: &Option<Snat>| match snat {
         Some(Snat { addr, ports }) => SnatSource {
             addr: (*addr).into(),
             first_port: *ports.start(),
-            ports: ports.end() - ports.start() + 1,
+            port_count: ports.end() - ports.start() + 1,
         },
         None => SnatSource::NONE,
     };
@@ -417,17 +482,17 @@ fn device(facts: &DeviceFacts) -> Device {
         facts.mac,
         facts.xdp_redirect,
     )
-    .tunnel(facts.tunnel)
+    .with_tunnel_flag(facts.is_tunnel)
 }
 
-/// A time in [`lb_common::flow::tick`]s, rounded up.
-fn ticks(time: std::time::Duration) -> u32 {
+/// Converts a duration to the ticks of the kernel program (2^30 ns, about a second), rounding up.
+fn duration_to_ticks(time: std::time::Duration) -> u32 {
     let ticks = time.as_nanos().div_ceil(1 << 30);
     u32::try_from(ticks).unwrap_or(u32::MAX / 4)
 }
 
-/// The map key of a frontend.
-fn key(frontend: &lb_model::Frontend) -> Frontend {
+/// Returns the BPF map key for a frontend.
+fn frontend_key(frontend: &lb_model::Frontend) -> Frontend {
     Frontend::new(
         frontend.addr.ip().into(),
         Port::new(frontend.addr.port()),
@@ -435,11 +500,15 @@ fn key(frontend: &lb_model::Frontend) -> Frontend {
     )
 }
 
-fn within(what: &'static str, wanted: usize, max: usize) -> Result<()> {
-    if wanted <= max {
+fn check_capacity(resource: &'static str, required: usize, max: usize) -> Result<()> {
+    if required <= max {
         return Ok(());
     }
-    Err(CompileError::TooMany { what, wanted, max })
+    Err(CompileError::CapacityExceeded {
+        resource,
+        required,
+        max,
+    })
 }
 
 #[cfg(test)]

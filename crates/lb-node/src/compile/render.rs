@@ -5,14 +5,15 @@ use std::{
     fmt::{self, Write},
 };
 
-use lb_common::{Addr, AddressUse, BackendId, Protocol, Slot, config::MAX_SERVICES};
+use lb_common::{Addr, AddressRoles, BackendId, Protocol, Slot, config::MAX_SERVICES};
 
 use super::image::MapImage;
 
-/// Tables of more slots are shown by how many slots each backend has.
-const LISTED_SLOTS: usize = 64;
+/// For tables with more slots than this, the dump shows the number of slots per backend instead of
+/// every slot.
+const MAX_LISTED_SLOTS: usize = 64;
 
-/// Shows an image: `println!("{}", Dump(&image))`.
+/// Formats a map image as text: `println!("{}", Dump(&image))`.
 #[derive(Clone, Copy, Debug)]
 pub struct Dump<'a>(pub &'a MapImage);
 
@@ -20,55 +21,69 @@ impl fmt::Display for Dump<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let image = self.0;
         f.write_str("addresses\n")?;
-        for (addr, what) in &image.addresses {
-            writeln!(f, "  {addr}{}", uses(*what))?;
+        for (addr, flags) in &image.addresses {
+            writeln!(f, "  {addr}{}", format_address_flags(*flags))?;
         }
         f.write_str("services\n")?;
         for (index, table) in &image.services {
             let name = match index.checked_sub(MAX_SERVICES as u32) {
                 Some(service) => format!("handed over to {service}"),
-                None => (image.names.get(index)).map_or_else(|| "?".into(), ToString::to_string),
+                None => {
+                    (image.service_names.get(index)).map_or_else(|| "?".into(), ToString::to_string)
+                }
             };
             writeln!(f, "  {index} {name} {table:?}")?;
             let frontends = image.frontends.iter();
             for (frontend, entry) in frontends.filter(|(_, entry)| entry.service() == *index) {
-                let protocol = protocol(frontend.protocol);
-                let guarded = if entry.is_guarded() { " guarded" } else { "" };
-                let recorded = if entry.is_recorded() { " recorded" } else { "" };
+                let protocol = protocol_name(frontend.protocol);
+                let guarded = if entry.has_source_ranges() {
+                    " guarded"
+                } else {
+                    ""
+                };
+                let recorded = if entry.needs_flow_entries() {
+                    " recorded"
+                } else {
+                    ""
+                };
                 writeln!(
                     f,
                     "    frontend {}/{protocol}{guarded}{recorded}",
-                    socket(&frontend.addr, frontend.port)
+                    socket_addr(&frontend.addr, frontend.port)
                 )?;
             }
-            for frontend in image.internal_of(*index) {
-                let addr = socket(&frontend.addr, frontend.port);
-                writeln!(f, "    internal {addr}/{}", protocol(frontend.protocol))?;
+            for frontend in image.socket_only_frontends(*index) {
+                let addr = socket_addr(&frontend.addr, frontend.port);
+                writeln!(
+                    f,
+                    "    internal {addr}/{}",
+                    protocol_name(frontend.protocol)
+                )?;
             }
-            for network in &image.sources {
+            for network in &image.source_ranges {
                 if network.client.service == *index {
-                    writeln!(f, "    open to {}", network.net())?;
+                    writeln!(f, "    open to {}", network.to_cidr())?;
                 }
             }
-            if let Some(ticks) = image.affinity.get(index) {
+            if let Some(ticks) = image.affinity_ticks.get(index) {
                 writeln!(f, "    affinity {ticks} ticks")?;
             }
-            match image.tables.get(&table.offset()) {
-                Some(slots) if !table.is_empty() => show_slots(f, slots)?,
+            match image.slots_by_offset.get(&table.offset()) {
+                Some(slots) if !table.is_empty() => write_slots(f, slots)?,
                 _ => f.write_str("    no usable backend\n")?,
             }
         }
         f.write_str("backends\n")?;
         for backend in image.backends.values() {
-            let addr = socket(&backend.addr, backend.port);
-            let protocol = protocol(backend.protocol);
+            let addr = socket_addr(&backend.addr, backend.port);
+            let protocol = protocol_name(backend.protocol);
             write!(f, "  {} {addr}/{protocol} {}", backend.id, backend.mode())?;
-            if !backend.via.is_unspecified() {
-                write!(f, " by {}", backend.via)?;
+            if !backend.peer_addr.is_unspecified() {
+                write!(f, " by {}", backend.peer_addr)?;
             }
-            for primary in image.primaries.values() {
-                if primary.backend == backend.id && !primary.is_none() {
-                    write!(f, " as {}", socket(&primary.addr, primary.port))?;
+            for rev_nat in image.stateless_rev_nat.values() {
+                if rev_nat.backend == backend.id && !rev_nat.has_no_frontend() {
+                    write!(f, " as {}", socket_addr(&rev_nat.addr, rev_nat.port))?;
                 }
             }
             f.write_char('\n')?;
@@ -77,8 +92,8 @@ impl fmt::Display for Dump<'_> {
         for (index, device) in &image.devices {
             write!(f, "  {index}")?;
             for source in [device.snat_v4, device.snat_v6] {
-                if source.ports > 0 {
-                    let last = source.first_port + (source.ports - 1);
+                if source.port_count > 0 {
+                    let last = source.first_port + (source.port_count - 1);
                     write!(f, " snat {} {}-{last}", source.addr, source.first_port)?;
                 }
             }
@@ -92,8 +107,8 @@ impl fmt::Display for Dump<'_> {
     }
 }
 
-fn show_slots(f: &mut fmt::Formatter<'_>, slots: &[Slot]) -> fmt::Result {
-    if slots.len() <= LISTED_SLOTS {
+fn write_slots(f: &mut fmt::Formatter<'_>, slots: &[Slot]) -> fmt::Result {
+    if slots.len() <= MAX_LISTED_SLOTS {
         f.write_str("    slots")?;
         for slot in slots {
             write!(f, " {slot:?}")?;
@@ -108,34 +123,34 @@ fn show_slots(f: &mut fmt::Formatter<'_>, slots: &[Slot]) -> fmt::Result {
     for (id, share) in shares {
         write!(f, " {id}:{share}")?;
     }
-    writeln!(f, "\n    hash {:016x}", fnv(slots))
+    writeln!(f, "\n    hash {:016x}", fnv1a_hash(slots))
 }
 
-/// FNV-1a, 64 bit, of the slots' bytes: tells whether two long tables are equal.
-fn fnv(slots: &[Slot]) -> u64 {
+/// Returns the 64-bit FNV-1a hash of the slots, so that long tables can be compared in a dump.
+fn fnv1a_hash(slots: &[Slot]) -> u64 {
     let bytes = slots.iter().flat_map(|slot| slot.0.to_le_bytes());
     bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
     })
 }
 
-fn uses(what: AddressUse) -> String {
+fn format_address_flags(flags: AddressRoles) -> String {
     let names = [
-        (AddressUse::VIP, " vip"),
-        (AddressUse::HOST, " host"),
-        (AddressUse::SNAT, " snat"),
-        (AddressUse::LOCAL_BACKEND, " local-backend"),
-        (AddressUse::TUNNEL, " tunnel"),
-        (AddressUse::ANNOUNCED, " announced"),
+        (AddressRoles::VIP, " vip"),
+        (AddressRoles::HOST, " host"),
+        (AddressRoles::SNAT, " snat"),
+        (AddressRoles::LOCAL_BACKEND, " local-backend"),
+        (AddressRoles::TUNNEL, " tunnel"),
+        (AddressRoles::ANNOUNCED, " announced"),
     ];
-    let set = names.into_iter().filter(|(bit, _)| what.contains(*bit));
+    let set = names.into_iter().filter(|(bit, _)| flags.contains(*bit));
     set.map(|(_, name)| name).collect()
 }
 
-fn socket(addr: &Addr, port: lb_common::Port) -> std::net::SocketAddr {
+fn socket_addr(addr: &Addr, port: lb_common::Port) -> std::net::SocketAddr {
     std::net::SocketAddr::new(addr.to_ip(), port.get())
 }
 
-fn protocol(number: u8) -> &'static str {
+fn protocol_name(number: u8) -> &'static str {
     Protocol::from_number(number).map_or("?", Protocol::name)
 }

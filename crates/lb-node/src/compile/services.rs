@@ -1,4 +1,4 @@
-//! Which part of a service has which index.
+//! Assigns a service index to each service variant.
 
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
@@ -6,53 +6,56 @@ use lb_common::config::MAX_SERVICES;
 use lb_model::Frontend;
 
 use super::{
-    CompileError, Result,
-    image::InUse,
-    key,
-    variants::{Part, PartName},
+    CompileError, Result, frontend_key,
+    image::LiveMapState,
+    variants::{ServiceVariant, VariantKey},
 };
 
-/// Gives every part an index: the one its frontends have, else the lowest free one. What
-/// packets come by counts first.
-pub(super) fn indices(
-    parts: &BTreeMap<PartName, Part<'_>>,
-    in_use: &InUse,
-) -> Result<BTreeMap<PartName, u32>> {
+/// Assigns each variant the index that its frontends already have, or else the lowest free index.
+/// Packet frontends take precedence over socket frontends.
+pub(super) fn assign_indices(
+    variants: &BTreeMap<VariantKey, ServiceVariant<'_>>,
+    live_state: &LiveMapState,
+) -> Result<BTreeMap<VariantKey, u32>> {
     let mut indices = BTreeMap::new();
     let mut taken = BTreeSet::new();
-    let by_packets = |it: &_| Some(in_use.frontends.get(it)?.service());
-    let by_sockets = |it: &_| in_use.internal.get(it).copied();
-    let mut keep = |name, frontends: &BTreeSet<Frontend>, live: &dyn Fn(&_) -> Option<u32>| {
-        if let Entry::Vacant(entry) = indices.entry(name) {
-            let live = frontends.iter().filter_map(|it| live(&key(it)));
-            // Where frontends of several services were joined, or those of one were
-            // parted, each index still goes to one service only.
-            let kept = live.filter(|index| !taken.contains(index)).min();
-            if let Some(index) = kept {
-                taken.insert(index);
-                entry.insert(index);
+    let packet_index = |frontend: &_| Some(live_state.frontends.get(frontend)?.service());
+    let socket_index = |frontend: &_| live_state.socket_frontends.get(frontend).copied();
+    let mut reuse_index =
+        |variant_key, frontends: &BTreeSet<Frontend>, live_index: &dyn Fn(&_) -> Option<u32>| {
+            if let Entry::Vacant(entry) = indices.entry(variant_key) {
+                let live_indices = frontends
+                    .iter()
+                    .filter_map(|frontend| live_index(&frontend_key(frontend)));
+                // Even if services were merged or split, each index goes to only one service.
+                let reusable = live_indices.filter(|index| !taken.contains(index)).min();
+                if let Some(index) = reusable {
+                    taken.insert(index);
+                    entry.insert(index);
+                }
             }
-        }
-    };
-    for (&name, part) in parts {
-        keep(name, &part.frontends, &by_packets);
+        };
+    for (&variant_key, variant) in variants {
+        reuse_index(variant_key, &variant.packet_frontends, &packet_index);
     }
-    for (&name, part) in parts {
-        keep(name, &part.internal, &by_sockets);
+    for (&variant_key, variant) in variants {
+        reuse_index(variant_key, &variant.socket_frontends, &socket_index);
     }
-    if indices.len() == parts.len() {
+    if indices.len() == variants.len() {
         return Ok(indices);
     }
-    // What lives or rests is no free index, even if this compile gives it up.
-    taken.extend(in_use.frontends.values().map(|it| it.service()));
-    taken.extend(in_use.internal.values());
-    taken.extend(in_use.services.keys());
-    taken.extend(&in_use.resting_services);
+    // A live or quarantined index is not free, even if this compile releases it.
+    taken.extend(live_state.frontends.values().map(|value| value.service()));
+    taken.extend(live_state.socket_frontends.values());
+    taken.extend(live_state.services.keys());
+    taken.extend(&live_state.quarantined_services);
     let mut free = (0..MAX_SERVICES as u32).filter(|index| !taken.contains(index));
-    for (&name, part) in parts {
-        if let Entry::Vacant(entry) = indices.entry(name) {
+    for (&variant_key, variant) in variants {
+        if let Entry::Vacant(entry) = indices.entry(variant_key) {
             let index = free.next();
-            entry.insert(index.ok_or_else(|| CompileError::NoServiceIndex(part.name.clone()))?);
+            entry.insert(
+                index.ok_or_else(|| CompileError::ServiceIndicesExhausted(variant.name.clone()))?,
+            );
         }
     }
     Ok(indices)

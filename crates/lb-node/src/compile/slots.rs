@@ -1,92 +1,113 @@
-//! The order of a service's slots, and the room that all slots share.
+//! Builds each service's lookup table, and allocates ranges in the slot array that all services
+//! share.
 
 use std::collections::BTreeMap;
 
 use lb_common::config::MAX_SLOTS;
-use lb_model::{Condition, Surroundings};
+use lb_model::{EndpointCondition, NodeFacts};
 
 use super::{
-    image::InUse,
-    maglev::{Tables, Turns},
-    variants::{Located, Part},
+    image::LiveMapState,
+    maglev::{LookupTable, MaglevCache},
+    variants::{ResolvedEndpoint, ServiceVariant},
 };
 
-/// Length of a round-robin table beyond which weights are scaled down.
+/// The maximum length of a round-robin table. Weights are scaled down to fit.
 ///
-/// Services of very many endpoints may have more: four slots for each.
-pub(super) const ROUND_ROBIN_SLOTS: u64 = 4_096;
+/// A service with very many endpoints may exceed this length, up to four slots per endpoint.
+pub(super) const MAX_ROUND_ROBIN_SLOTS: u64 = 4_096;
 
-/// Whose turn it is among the chosen endpoints, by slot of a part's table, which has this index.
-pub(super) fn order(
-    (part, index): (&Part<'_>, u32),
-    chosen: &[&Located<'_>],
-    surroundings: &Surroundings,
-    tables: &mut Tables,
-) -> Turns {
-    if part.service.algorithm.hashes() {
-        let weighted = chosen.iter().map(|it| (it.addr, it.endpoint.weight));
-        let (seed, slots) = (surroundings.seed, part.service.maglev_slots);
-        return tables.of(index, weighted.collect(), seed, slots);
+/// Builds the lookup table of the variant with service index `index`. Each slot holds a position in
+/// `active`.
+pub(super) fn build_lookup_table(
+    (variant, index): (&ServiceVariant<'_>, u32),
+    active: &[&ResolvedEndpoint<'_>],
+    node_facts: &NodeFacts,
+    maglev_tables: &mut MaglevCache,
+) -> LookupTable {
+    if variant.service.algorithm.is_hash_based() {
+        let weighted = active
+            .iter()
+            .map(|endpoint| (endpoint.addr, endpoint.endpoint.weight));
+        let (seed, slots) = (node_facts.maglev_seed, variant.service.maglev_slots);
+        return maglev_tables.get_or_build(index, weighted.collect(), seed, slots);
     }
-    let weights: Vec<_> = chosen.iter().map(|it| it.endpoint.weight).collect();
-    turns(&weights)
+    let weights: Vec<_> = active
+        .iter()
+        .map(|endpoint| endpoint.endpoint.weight)
+        .collect();
+    round_robin_schedule(&weights)
         .into_iter()
-        .map(|turn| turn as u32)
+        .map(|position| position as u32)
         .collect()
 }
 
-/// The endpoints that take new flows, with weights above 0, by address.
+/// Returns the endpoints that receive new flows, sorted by address. All have weights above 0.
 ///
-/// Where none is ready, backups take them, and without any those that terminate but still
-/// serve, as kube-proxy has it: a rollout's last pods rather than a refusal. Under the policy
-/// Local that goes for the endpoints of this node.
-pub(super) fn chosen<'a>(part: &'a Part<'_>) -> Vec<&'a Located<'a>> {
-    let of = |condition: Condition| -> Vec<_> {
-        part.admitted()
-            .filter(|it| it.endpoint.condition == condition && it.endpoint.weight > 0)
+/// If no endpoint is ready, backups are used. Without backups, terminating endpoints that are still
+/// serving are used, as with kube-proxy: the last pods of a rollout are better than a refusal.
+/// Under the Local policy, only this node's endpoints are considered.
+pub(super) fn active_endpoints<'a>(
+    variant: &'a ServiceVariant<'_>,
+) -> Vec<&'a ResolvedEndpoint<'a>> {
+    let with_condition = |condition: EndpointCondition| -> Vec<_> {
+        variant
+            .eligible_endpoints()
+            .filter(|endpoint| {
+                endpoint.endpoint.condition == condition && endpoint.endpoint.weight > 0
+            })
             .collect()
     };
-    let preferred = [Condition::Ready, Condition::Backup, Condition::Draining];
-    let chosen = preferred.into_iter().map(of).find(|it| !it.is_empty());
-    chosen.unwrap_or_default()
+    let preferred = [
+        EndpointCondition::Ready,
+        EndpointCondition::Backup,
+        EndpointCondition::Draining,
+    ];
+    let active = preferred
+        .into_iter()
+        .map(with_condition)
+        .find(|endpoints| !endpoints.is_empty());
+    active.unwrap_or_default()
 }
 
-/// Whose turn it is, over one round: smooth weighted round robin, as nginx has it.
+/// Returns one full round of smooth weighted round robin, as in nginx, as positions in `weights`.
 ///
-/// In every turn each gains its weight, the richest is taken (the first of equals)
-/// and pays the sum. Equal weights give plain turns in order.
-pub(super) fn turns(weights: &[u32]) -> Vec<usize> {
-    let weights = scaled(weights);
+/// In each step every endpoint gains its weight in credit. The endpoint with the most credit (the
+/// first, on a tie) is selected and loses the sum of all weights. Equal weights give plain round
+/// robin.
+pub(super) fn round_robin_schedule(weights: &[u32]) -> Vec<usize> {
+    let weights = scale_weights(weights);
     let sum: i64 = weights.iter().sum();
     if sum == weights.len() as i64 {
         return (0..weights.len()).collect();
     }
     let mut credit = vec![0; weights.len()];
-    let mut turns = Vec::with_capacity(sum as usize);
+    let mut schedule = Vec::with_capacity(sum as usize);
     for _ in 0..sum {
-        let mut richest = 0;
+        let mut best = 0;
         for (i, weight) in weights.iter().enumerate() {
             credit[i] += weight;
-            if credit[i] > credit[richest] {
-                richest = i;
+            if credit[i] > credit[best] {
+                best = i;
             }
         }
-        credit[richest] -= sum;
-        turns.push(richest);
+        credit[best] -= sum;
+        schedule.push(best);
     }
-    turns
+    schedule
 }
 
-/// The weights in lowest terms, scaled down where their sum would be too long a table.
-fn scaled(weights: &[u32]) -> Vec<i64> {
+/// Reduces the weights to lowest terms, and scales them down if their sum exceeds the maximum table
+/// length.
+fn scale_weights(weights: &[u32]) -> Vec<i64> {
     let n = weights.len() as u64;
-    let reduced = reduce(weights.iter().copied().map(u64::from).collect());
+    let reduced = divide_by_gcd(weights.iter().copied().map(u64::from).collect());
     let sum: u64 = reduced.iter().sum();
-    let limit = ROUND_ROBIN_SLOTS.max(4 * n);
+    let limit = MAX_ROUND_ROBIN_SLOTS.max(4 * n);
     let fitting = if sum > limit {
-        // One slot for each is set aside, so that none comes to nothing.
+        // Reserve one slot per endpoint, so that no weight is rounded down to zero.
         let spare = limit - n;
-        reduce(
+        divide_by_gcd(
             reduced
                 .iter()
                 .map(|weight| 1 + weight * spare / sum)
@@ -98,8 +119,8 @@ fn scaled(weights: &[u32]) -> Vec<i64> {
     fitting.into_iter().map(|weight| weight as i64).collect()
 }
 
-/// Divides by the greatest common divisor.
-fn reduce(mut weights: Vec<u64>) -> Vec<u64> {
+/// Divides all weights by their greatest common divisor.
+fn divide_by_gcd(mut weights: Vec<u64>) -> Vec<u64> {
     let divisor = weights.iter().copied().fold(0, gcd);
     if divisor > 1 {
         weights.iter_mut().for_each(|weight| *weight /= divisor);
@@ -111,19 +132,19 @@ fn gcd(a: u64, b: u64) -> u64 {
     if b == 0 { a } else { gcd(b, a % b) }
 }
 
-/// The slots that no table occupies, as gaps: length by first slot.
-pub(super) struct Space(BTreeMap<u32, u32>);
+/// A first-fit allocator for the shared slot array. It stores the free ranges as offset → length.
+pub(super) struct SlotAllocator(BTreeMap<u32, u32>);
 
-impl Space {
-    /// What is left beside all tables in use, also those that are about to go, and
-    /// beside the ranges that rest.
-    pub(super) fn new(in_use: &InUse) -> Self {
-        let tables = in_use.services.values();
+impl SlotAllocator {
+    /// Creates an allocator for the slots that are neither quarantined nor in a live table. Tables
+    /// that this compile removes still count as live.
+    pub(super) fn new(live_state: &LiveMapState) -> Self {
+        let tables = live_state.services.values();
         let mut occupied: Vec<(u32, u32)> = tables
             .map(|table| (table.offset(), table.len()))
             .chain(
-                in_use
-                    .resting_slots
+                live_state
+                    .quarantined_slots
                     .iter()
                     .map(|(&first, &len)| (first, len)),
             )
@@ -138,19 +159,19 @@ impl Space {
             }
             end = end.max(first.saturating_add(len));
         }
-        let all = MAX_SLOTS as u32;
-        if end < all {
-            gaps.insert(end, all - end);
+        let capacity = MAX_SLOTS as u32;
+        if end < capacity {
+            gaps.insert(end, capacity - end);
         }
         Self(gaps)
     }
 
-    /// Takes `len` slots from the first gap that has as many.
-    pub(super) fn take(&mut self, len: u32) -> Option<u32> {
-        let (&first, &room) = self.0.iter().find(|&(_, &room)| room >= len)?;
+    /// Allocates `len` slots from the first free range that is long enough. Returns their offset.
+    pub(super) fn allocate(&mut self, len: u32) -> Option<u32> {
+        let (&first, &gap_len) = self.0.iter().find(|&(_, &gap_len)| gap_len >= len)?;
         self.0.remove(&first);
-        if room > len {
-            self.0.insert(first + len, room - len);
+        if gap_len > len {
+            self.0.insert(first + len, gap_len - len);
         }
         Some(first)
     }
@@ -162,27 +183,34 @@ mod tests {
 
     use super::*;
 
-    fn letters(weights: &[u32]) -> String {
-        let letter = |turn: usize| char::from(b'a' + turn as u8);
-        turns(weights).into_iter().map(letter).collect()
+    fn schedule_as_letters(weights: &[u32]) -> String {
+        let letter = |position: usize| char::from(b'a' + position as u8);
+        round_robin_schedule(weights)
+            .into_iter()
+            .map(letter)
+            .collect()
     }
 
     #[test]
-    fn the_order_is_the_one_that_is_promised() {
-        assert_eq!(letters(&[1, 1, 1, 1, 1]), "abcde");
-        assert_eq!(letters(&[7, 7, 7]), "abc");
-        assert_eq!(letters(&[5, 1, 1]), "aabacaa");
-        assert_eq!(letters(&[3, 1]), "aaba");
-        assert_eq!(letters(&[4, 2]), "aba");
-        assert_eq!(letters(&[9]), "a");
-        assert_eq!(letters(&[]), "");
+    fn schedule_follows_smooth_weighted_round_robin_order() {
+        assert_eq!(schedule_as_letters(&[1, 1, 1, 1, 1]), "abcde");
+        assert_eq!(schedule_as_letters(&[7, 7, 7]), "abc");
+        assert_eq!(schedule_as_letters(&[5, 1, 1]), "aabacaa");
+        assert_eq!(schedule_as_letters(&[3, 1]), "aaba");
+        assert_eq!(schedule_as_letters(&[4, 2]), "aba");
+        assert_eq!(schedule_as_letters(&[9]), "a");
+        assert_eq!(schedule_as_letters(&[]), "");
     }
 
     #[test]
-    fn heavy_weights_are_scaled_and_none_is_lost() {
-        let turns = turns(&[1_000, 999, 997, 991, 983, 977, 1]);
-        assert!(turns.len() <= ROUND_ROBIN_SLOTS as usize, "{}", turns.len());
-        let count = |i| turns.iter().filter(|&&turn| turn == i).count() as f64;
+    fn large_weights_are_scaled_down_without_dropping_an_endpoint() {
+        let schedule = round_robin_schedule(&[1_000, 999, 997, 991, 983, 977, 1]);
+        assert!(
+            schedule.len() <= MAX_ROUND_ROBIN_SLOTS as usize,
+            "{}",
+            schedule.len()
+        );
+        let count = |i| schedule.iter().filter(|&&position| position == i).count() as f64;
         let ratio = count(0) / count(5);
         assert!((ratio - 1_000.0 / 977.0).abs() < 0.01, "{ratio}");
         assert!(count(6) >= 1.0);
@@ -190,22 +218,22 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_weight_is_served_exactly_and_evenly(
+        fn schedule_matches_the_weights_exactly_and_spreads_picks_evenly(
             weights in prop::collection::vec(1_u32..40, 1..20)
         ) {
-            let turns = turns(&weights);
+            let schedule = round_robin_schedule(&weights);
             let sum: u32 = weights.iter().sum();
-            // One round is the shortest that can hold the ratios exactly.
+            // One round is the shortest sequence that represents the weight ratios exactly.
             let shortest = (1..=sum)
                 .find(|&n| weights.iter().all(|w| (w * n) % sum == 0))
                 .expect("sum itself");
-            prop_assert_eq!(turns.len() as u32, shortest);
+            prop_assert_eq!(schedule.len() as u32, shortest);
             let mut served = vec![0_u32; weights.len()];
-            for (before, &turn) in (1_u32..).zip(&turns) {
-                served[turn] += 1;
-                // Nobody is ever a whole turn ahead of what is due.
-                let due = f64::from(before) * f64::from(weights[turn]) / f64::from(sum);
-                prop_assert!(f64::from(served[turn]) < due + 1.0);
+            for (step, &position) in (1_u32..).zip(&schedule) {
+                served[position] += 1;
+                // No endpoint is ever a whole pick ahead of its fair share.
+                let due = f64::from(step) * f64::from(weights[position]) / f64::from(sum);
+                prop_assert!(f64::from(served[position]) < due + 1.0);
             }
             for (i, weight) in weights.iter().enumerate() {
                 prop_assert_eq!(served[i] * sum, weight * shortest);
@@ -213,16 +241,16 @@ mod tests {
         }
 
         #[test]
-        fn of_two_the_heavier_never_waits_for_two_turns(
+        fn heavier_of_two_endpoints_is_never_skipped_twice_in_a_row(
             heavy in 20_u32..60,
             light in 1_u32..20,
         ) {
-            // Of more than two it may: smooth turns bound how early one comes, not
-            // how late.
+            // This does not hold for more than two endpoints: the algorithm bounds how early an
+            // endpoint is picked, but not how late.
             for weights in [[heavy, light], [light, heavy]] {
                 let heavier = usize::from(weights[0] < weights[1]);
-                let turns = turns(&weights);
-                for pair in turns.windows(2) {
+                let schedule = round_robin_schedule(&weights);
+                for pair in schedule.windows(2) {
                     prop_assert!(pair.contains(&heavier), "{pair:?}");
                 }
             }
@@ -233,11 +261,11 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(16))]
 
         #[test]
-        fn no_gap_is_given_twice(lens in prop::collection::vec(1_u32..70_000, 1..60)) {
-            let mut space = Space::new(&InUse::default());
+        fn allocated_slot_ranges_never_overlap(lens in prop::collection::vec(1_u32..70_000, 1..60)) {
+            let mut allocator = SlotAllocator::new(&LiveMapState::default());
             let mut owners: Vec<Option<usize>> = vec![None; MAX_SLOTS];
             for (i, len) in lens.into_iter().enumerate() {
-                let Some(first) = space.take(len) else { continue };
+                let Some(first) = allocator.allocate(len) else { continue };
                 for slot in &mut owners[first as usize..(first + len) as usize] {
                     prop_assert_eq!(slot.replace(i), None);
                 }

@@ -1,4 +1,5 @@
-//! What replies of local backends are restored to: one frontend each, without a record.
+//! Selects the stateless reverse-NAT target of each local backend: the one frontend that its
+//! replies are translated back to without a flow entry.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -6,18 +7,19 @@ use std::{
 };
 
 use imbl::OrdMap;
-use lb_common::{Addr, Frontend, Mode, Port, Primary, Protocol};
-use lb_model::Surroundings;
+use lb_common::{Addr, Frontend, Mode, Port, Protocol, StatelessRevNat};
+use lb_model::NodeFacts;
 
 use super::{
-    image::{InUse, MapImage, spread},
-    key,
-    variants::{Located, Part, PartName},
+    frontend_key,
+    image::{LiveMapState, MapImage, dense_insertion_order},
+    variants::{ResolvedEndpoint, ServiceVariant, VariantKey},
 };
 
-/// Whether a flow to a backend may go without a record, both ways. Of datagrams nobody can
-/// tell whether they answer anything, and `nat` has ports to remember.
-pub(super) fn goes_alone(mode: Mode, protocol: Protocol) -> bool {
+/// Whether a flow to a backend can work without a flow entry in both directions. A local backend's
+/// UDP datagram cannot be recognized as a reply without one, and `nat` mode must remember the SNAT
+/// port.
+pub(super) fn supports_stateless_flows(mode: Mode, protocol: Protocol) -> bool {
     match mode {
         Mode::Local => protocol == Protocol::Tcp,
         Mode::Dsr => true,
@@ -25,132 +27,183 @@ pub(super) fn goes_alone(mode: Mode, protocol: Protocol) -> bool {
     }
 }
 
-/// What is known when primaries are chosen.
-pub(super) struct Reached<'a> {
-    pub(super) parts: &'a BTreeMap<PartName, Part<'a>>,
-    pub(super) owners: &'a BTreeMap<lb_model::Frontend, PartName>,
-    pub(super) indices: &'a BTreeMap<PartName, u32>,
-    pub(super) surroundings: &'a Surroundings,
-    pub(super) in_use: &'a InUse,
+/// The inputs for selecting stateless reverse-NAT targets.
+pub(super) struct RevNatInputs<'a> {
+    pub(super) variants: &'a BTreeMap<VariantKey, ServiceVariant<'a>>,
+    pub(super) packet_owners: &'a BTreeMap<lb_model::Frontend, VariantKey>,
+    pub(super) service_indices: &'a BTreeMap<VariantKey, u32>,
+    pub(super) node_facts: &'a NodeFacts,
+    pub(super) live_state: &'a LiveMapState,
 }
 
-/// What map `PRIMARIES` shall hold: all local backends that packets reach.
+/// Returns the contents of the `PRIMARIES` map: one entry for each local backend that packets can
+/// reach.
 ///
-/// A primary stays as long as its frontend is there, since flows rely on it, also those that
-/// began before the backend left the frontend's service to others. A
-/// new one is the first frontend of a service whose flows go without records: an address of
-/// its own before an external one, and that before a node port.
-pub(super) fn primaries(reached: &Reached<'_>) -> OrdMap<Frontend, Primary> {
-    let parts = reached.parts.iter();
-    let parts: Vec<_> = parts
-        .map(|(name, part)| (part, reached.candidate(name, part)))
+/// A backend keeps its target as long as that frontend exists, even after the backend has left the
+/// frontend's service, because existing flows rely on it. A new target is the first frontend of a
+/// stateless service. Load balancer addresses come first, then external IPs, then node ports.
+pub(super) fn build_entries(inputs: &RevNatInputs<'_>) -> OrdMap<Frontend, StatelessRevNat> {
+    let variants = inputs.variants.iter();
+    let variants: Vec<_> = variants
+        .map(|(variant_key, variant)| (variant, inputs.candidate_target(variant_key, variant)))
         .collect();
-    let mut here = Vec::with_capacity(parts.iter().map(|(part, _)| local(part).count()).sum());
-    for (place, (part, _)) in parts.iter().enumerate() {
-        let protocol = part.protocol;
-        here.extend(local(part).map(|it| {
-            let addr = it.addr;
-            (key(&lb_model::Frontend { addr, protocol }), place, it.id)
+    let mut local_backends = Vec::with_capacity(
+        variants
+            .iter()
+            .map(|(variant, _)| local_endpoints(variant).count())
+            .sum(),
+    );
+    for (position, (variant, _)) in variants.iter().enumerate() {
+        let protocol = variant.protocol;
+        local_backends.extend(local_endpoints(variant).map(|endpoint| {
+            let addr = endpoint.addr;
+            (
+                frontend_key(&lb_model::Frontend { addr, protocol }),
+                position,
+                endpoint.backend_id,
+            )
         }));
     }
-    // What is said of each backend together, in the order of the parts.
-    here.sort_unstable_by_key(|&(of, place, _)| (of, place));
-    // One by one, as all at once would need the memory twice for a moment.
-    let mut chosen: OrdMap<Frontend, Primary> = OrdMap::new();
-    for said in spread(here.chunk_by(|one, other| one.0 == other.0)) {
-        let Some(&(of, _, id)) = said.first() else {
+    // Group the items by backend. Within a group they stay in the order of the variants.
+    local_backends.sort_unstable_by_key(|&(backend_key, position, _)| (backend_key, position));
+    // Insert one at a time, because a bulk build would briefly need twice the memory.
+    let mut entries: OrdMap<Frontend, StatelessRevNat> = OrdMap::new();
+    for group in dense_insertion_order(local_backends.chunk_by(|left, right| left.0 == right.0)) {
+        let Some(&(backend_key, _, id)) = group.first() else {
             continue;
         };
-        let primary = reached.in_use.primaries.get(&of);
-        let kept = primary.and_then(|it| reached.kept(&of, *it));
-        let first = || said.iter().find_map(|&(_, place, _)| parts[place].1);
-        let to = kept.or_else(|| {
-            let (frontend, index) = first()?;
-            let to = key(&frontend);
-            Some((to.addr, to.port, index))
+        let live_entry = inputs.live_state.stateless_rev_nat.get(&backend_key);
+        let existing_target =
+            live_entry.and_then(|entry| inputs.existing_target(&backend_key, *entry));
+        let first_candidate = || {
+            group
+                .iter()
+                .find_map(|&(_, position, _)| variants[position].1)
+        };
+        let target = existing_target.or_else(|| {
+            let (frontend, index) = first_candidate()?;
+            let target_key = frontend_key(&frontend);
+            Some((target_key.addr, target_key.port, index))
         });
-        let none = Primary::none(id);
-        let primary = to.map_or(none, |(addr, port, index)| none.to(addr, port, index));
-        chosen.insert(of, primary);
-    }
-    if reached.in_use.leaves_gone {
-        let gone = reached.in_use.primaries.iter().filter(|(addr, primary)| {
-            let backend = reached.in_use.backends.get(primary.backend.index());
-            let left = backend.is_some_and(|it| it.is(primary.backend) && it.mode() == Mode::Local);
-            left && !chosen.contains_key(*addr)
+        let without_target = StatelessRevNat::without_frontend(id);
+        let entry = target.map_or(without_target, |(addr, port, index)| {
+            without_target.with_frontend(addr, port, index)
         });
-        let gone: Vec<_> = gone.map(|(&addr, &primary)| (addr, primary)).collect();
-        chosen.extend(gone);
+        entries.insert(backend_key, entry);
     }
-    chosen
+    if inputs.live_state.keeps_removed_backend_flows {
+        let removed = inputs
+            .live_state
+            .stateless_rev_nat
+            .iter()
+            .filter(|(addr, entry)| {
+                let backend = inputs.live_state.backends.get(entry.backend.index());
+                let is_still_local = backend.is_some_and(|backend| {
+                    backend.has_id(entry.backend) && backend.mode() == Mode::Local
+                });
+                is_still_local && !entries.contains_key(*addr)
+            });
+        let removed: Vec<_> = removed.map(|(&addr, &entry)| (addr, entry)).collect();
+        entries.extend(removed);
+    }
+    entries
 }
 
-/// The endpoints of a part that packets reach on this node.
-fn local<'a>(part: &'a Part<'_>) -> impl Iterator<Item = &'a Located<'a>> {
-    let endpoints = part.endpoints.iter().filter(|_| !part.frontends.is_empty());
-    endpoints.filter(|it| it.is_here())
+/// Returns the variant's local endpoints, or none if the variant has no packet frontends.
+fn local_endpoints<'a>(
+    variant: &'a ServiceVariant<'_>,
+) -> impl Iterator<Item = &'a ResolvedEndpoint<'a>> {
+    let endpoints = variant
+        .endpoints
+        .iter()
+        .filter(|_| !variant.packet_frontends.is_empty());
+    endpoints.filter(|endpoint| endpoint.is_local())
 }
 
-impl Reached<'_> {
-    /// The frontend that a part's local endpoints may be restored to.
-    fn candidate(&self, name: &PartName, part: &Part<'_>) -> Option<(lb_model::Frontend, u32)> {
-        if part.protocol != Protocol::Tcp || !part.computes(self.surroundings) {
+impl RevNatInputs<'_> {
+    /// Returns the frontend and service index that the variant offers as the reverse-NAT target for
+    /// its local endpoints.
+    fn candidate_target(
+        &self,
+        variant_key: &VariantKey,
+        variant: &ServiceVariant<'_>,
+    ) -> Option<(lb_model::Frontend, u32)> {
+        if variant.protocol != Protocol::Tcp || !variant.can_be_stateless(self.node_facts) {
             return None;
         }
         let rank = |frontend: &&lb_model::Frontend| {
-            let own = part.service.frontends.contains(frontend);
-            let external = part.service.external.contains(frontend);
-            (!own, !external, **frontend)
+            let is_load_balancer = variant.service.frontends.contains(frontend);
+            let is_external_ip = variant.service.external_ip_frontends.contains(frontend);
+            (!is_load_balancer, !is_external_ip, **frontend)
         };
-        let first = part.frontends.iter().min_by_key(rank)?;
-        Some((*first, *self.indices.get(name)?))
+        let first = variant.packet_frontends.iter().min_by_key(rank)?;
+        Some((*first, *self.service_indices.get(variant_key)?))
     }
 
-    /// Where the `primary` that a backend has leads, with the service that it is of now.
-    fn kept(&self, of: &Frontend, primary: Primary) -> Option<(Addr, Port, u32)> {
-        if primary.is_none() {
+    /// Returns the target of a backend's existing `entry` if that frontend still exists, with the
+    /// index of the service that now owns it.
+    fn existing_target(
+        &self,
+        backend_key: &Frontend,
+        entry: StatelessRevNat,
+    ) -> Option<(Addr, Port, u32)> {
+        if entry.has_no_frontend() {
             return None;
         }
         let frontend = lb_model::Frontend {
-            addr: SocketAddr::new(primary.addr.to_ip(), primary.port.get()),
-            protocol: Protocol::from_number(of.protocol)?,
+            addr: SocketAddr::new(entry.addr.to_ip(), entry.port.get()),
+            protocol: Protocol::from_number(backend_key.protocol)?,
         };
-        let owner = self.owners.get(&frontend)?;
-        Some((primary.addr, primary.port, *self.indices.get(owner)?))
+        let owner = self.packet_owners.get(&frontend)?;
+        Some((entry.addr, entry.port, *self.service_indices.get(owner)?))
     }
 }
 
-/// Says of backends that they have primaries.
-pub(super) fn restore(image: &mut MapImage) {
-    for primary in image.primaries.values().filter(|it| !it.is_none()) {
-        let backend = image.backends.get_mut(&primary.backend.index());
-        if let Some(backend) = backend.filter(|it| it.id == primary.backend) {
-            backend.restored = 1;
+/// Sets the stateless reverse-NAT flag on every backend that has a target.
+pub(super) fn flag_backends_with_target(image: &mut MapImage) {
+    for entry in image
+        .stateless_rev_nat
+        .values()
+        .filter(|entry| !entry.has_no_frontend())
+    {
+        let backend = image.backends.get_mut(&entry.backend.index());
+        if let Some(backend) = backend.filter(|backend| backend.id == entry.backend) {
+            backend.stateless_rev_nat = 1;
         }
     }
 }
 
-/// Says of the frontends of these parts whether flows by them need records, since some of their
-/// local backends' replies are restored to another one.
-pub(super) fn record(image: &mut MapImage, parts: &BTreeMap<PartName, Part<'_>>) {
-    if image.primaries.values().all(Primary::is_none) {
+/// Flags each frontend of `variants` whose flows need flow entries because one of its local
+/// backends has a different frontend as its reverse-NAT target.
+pub(super) fn flag_stateful_frontends(
+    image: &mut MapImage,
+    variants: &BTreeMap<VariantKey, ServiceVariant<'_>>,
+) {
+    if image
+        .stateless_rev_nat
+        .values()
+        .all(StatelessRevNat::has_no_frontend)
+    {
         return;
     }
-    for part in parts.values() {
-        let restored: BTreeSet<(Addr, Port)> = local(part)
-            .filter_map(|it| {
-                let (addr, protocol) = (it.addr, part.protocol);
-                let of = key(&lb_model::Frontend { addr, protocol });
-                let primary = image.primaries.get(&of).filter(|it| !it.is_none())?;
-                Some((primary.addr, primary.port))
+    for variant in variants.values() {
+        let targets: BTreeSet<(Addr, Port)> = local_endpoints(variant)
+            .filter_map(|endpoint| {
+                let (addr, protocol) = (endpoint.addr, variant.protocol);
+                let backend_key = frontend_key(&lb_model::Frontend { addr, protocol });
+                let entry = image
+                    .stateless_rev_nat
+                    .get(&backend_key)
+                    .filter(|entry| !entry.has_no_frontend())?;
+                Some((entry.addr, entry.port))
             })
             .collect();
-        for frontend in part.frontends.iter().map(key) {
-            let other = restored
+        for frontend in variant.packet_frontends.iter().map(frontend_key) {
+            let has_other_target = targets
                 .iter()
-                .any(|it| *it != (frontend.addr, frontend.port));
+                .any(|target| *target != (frontend.addr, frontend.port));
             if let Some(entry) = image.frontends.get_mut(&frontend) {
-                *entry = entry.recorded(other);
+                *entry = entry.with_flow_entries(has_other_target);
             }
         }
     }

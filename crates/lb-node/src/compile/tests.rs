@@ -1,4 +1,4 @@
-//! Properties of `compile`, against plain descriptions of what they mean.
+//! Property and example tests of `compile`.
 
 use std::{
     collections::{BTreeSet, HashSet},
@@ -6,7 +6,7 @@ use std::{
 };
 
 use lb_common::{Algorithm, Backend, BackendId, Protocol, maglev};
-use lb_model::{Condition, Endpoint, Service, TrafficPolicy};
+use lb_model::{Endpoint, EndpointCondition, Service, TrafficPolicy};
 use proptest::prelude::*;
 
 use super::*;
@@ -14,43 +14,44 @@ use super::*;
 mod capacity;
 mod forwarding_path;
 
-/// The services' own addresses, their cluster IPs, and their pods.
-const VIPS: [u8; 3] = [192, 0, 2];
-const CLUSTER: [u8; 3] = [10, 96, 0];
-const PODS: [u8; 3] = [10, 0, 0];
+/// The /24 networks of the test's load balancer addresses, cluster IPs and pods.
+const VIP_NET: [u8; 3] = [192, 0, 2];
+const CLUSTER_IP_NET: [u8; 3] = [10, 96, 0];
+const POD_NET: [u8; 3] = [10, 0, 0];
 
-fn addr([a, b, c]: [u8; 3], ip: u8, port: u16) -> SocketAddr {
+fn addr_in_network([a, b, c]: [u8; 3], ip: u8, port: u16) -> SocketAddr {
     SocketAddr::from(([a, b, c, ip], port))
 }
 
-fn pod(ip: u8, weight: u32, condition: Condition) -> (SocketAddr, Endpoint) {
+fn pod_endpoint(ip: u8, weight: u32, condition: EndpointCondition) -> (SocketAddr, Endpoint) {
     let endpoint = Endpoint {
         weight,
         condition,
         ..Endpoint::default()
     };
-    (addr(PODS, ip, 8080), endpoint)
+    (addr_in_network(POD_NET, ip, 8080), endpoint)
 }
 
-/// A service at its own addresses and cluster IPs of these numbers.
-fn at(ips: &BTreeSet<u8>, protocol: Protocol, service: Service) -> Service {
+/// Gives `service` a load balancer address and a cluster IP for each last address byte in `ips`.
+fn with_frontends(ips: &BTreeSet<u8>, protocol: Protocol, service: Service) -> Service {
     let frontends = |net| {
         let frontend = move |&ip: &u8| lb_model::Frontend {
-            addr: addr(net, ip, 80),
+            addr: addr_in_network(net, ip, 80),
             protocol,
         };
         ips.iter().map(frontend).collect()
     };
     Service {
-        frontends: frontends(VIPS),
-        cluster: frontends(CLUSTER),
+        frontends: frontends(VIP_NET),
+        cluster_ip_frontends: frontends(CLUSTER_IP_NET),
         ..service
     }
 }
 
-fn service() -> impl Strategy<Value = Service> {
+fn arbitrary_service() -> impl Strategy<Value = Service> {
     let policy = || prop_oneof![Just(TrafficPolicy::Cluster), Just(TrafficPolicy::Local)];
-    let condition = prop_oneof![4 => Just(Condition::Ready), 1 => Just(Condition::Draining)];
+    let condition =
+        prop_oneof![4 => Just(EndpointCondition::Ready), 1 => Just(EndpointCondition::Draining)];
     (
         prop::collection::btree_set(any::<u8>(), 1..3),
         prop_oneof![Just(Protocol::Tcp), Just(Protocol::Udp)],
@@ -62,71 +63,76 @@ fn service() -> impl Strategy<Value = Service> {
             let pods = pods.into_iter();
             let service = Service {
                 algorithm,
-                maglev_slots: maglev::LADDER[0],
+                maglev_slots: maglev::TABLE_SIZES[0],
                 external_policy: policies.0,
                 internal_policy: policies.1,
                 endpoints: pods
-                    .map(|(ip, (weight, condition))| pod(ip, weight, condition))
+                    .map(|(ip, (weight, condition))| pod_endpoint(ip, weight, condition))
                     .collect(),
                 ..Service::default()
             };
-            at(&ips, protocol, service)
+            with_frontends(&ips, protocol, service)
         })
 }
 
-fn name(n: u8) -> ServiceName {
+fn service_name(n: u8) -> ServiceName {
     ServiceName(format!("default/s{n:02}:80"))
 }
 
-/// `192.0.2.1:80` over TCP.
-pub(super) fn tcp(addr: &str) -> lb_model::Frontend {
+/// Parses an address such as `192.0.2.1:80` into a TCP frontend.
+pub(super) fn tcp_frontend(addr: &str) -> lb_model::Frontend {
     lb_model::Frontend {
         addr: addr.parse().expect("address"),
         protocol: Protocol::Tcp,
     }
 }
 
-/// Services that are called by their places.
-pub(super) fn named(services: &[Service]) -> Desired {
+/// Builds a desired state in which each service is named after its position in the slice.
+pub(super) fn desired_from_list(services: &[Service]) -> DesiredState {
     let services = (0..).zip(services);
-    Desired {
-        services: services.map(|(n, it)| (name(n), it.clone())).collect(),
-        ..Desired::default()
+    DesiredState {
+        services: services
+            .map(|(n, service)| (service_name(n), service.clone()))
+            .collect(),
+        ..DesiredState::default()
     }
 }
 
-/// Services by number; a frontend that an earlier one has is left out.
-fn state(services: &BTreeMap<u8, Service>) -> Desired {
+/// Builds a desired state from numbered services, omitting any frontend that an earlier service
+/// already has.
+fn desired_from_numbered(services: &BTreeMap<u8, Service>) -> DesiredState {
     let mut used = HashSet::new();
     let services = services.iter().map(|(&n, service)| {
         let mut service = service.clone();
-        service.frontends.retain(|it| used.insert(*it));
-        service.cluster.retain(|it| used.insert(*it));
-        (name(n), service)
+        service.frontends.retain(|frontend| used.insert(*frontend));
+        service
+            .cluster_ip_frontends
+            .retain(|frontend| used.insert(*frontend));
+        (service_name(n), service)
     });
-    Desired {
+    DesiredState {
         services: services.collect(),
-        ..Desired::default()
+        ..DesiredState::default()
     }
 }
 
-fn surroundings() -> Surroundings {
-    Surroundings {
-        local_endpoints: (0..4).map(|n| [10, 0, 0, n].into()).collect(),
-        sockets: true,
-        ..Surroundings::default()
+fn test_node_facts() -> NodeFacts {
+    NodeFacts {
+        local_endpoint_ips: (0..4).map(|n| [10, 0, 0, n].into()).collect(),
+        socket_lb_enabled: true,
+        ..NodeFacts::default()
     }
 }
 
-/// Every slot of every table in force, with the service that has it.
-fn slots_of(tables: &OrdMap<u32, SlotTable>) -> Vec<u32> {
+/// Returns the index of every slot that the tables occupy. Overlapping tables yield duplicates.
+fn occupied_slots(tables: &OrdMap<u32, SlotTable>) -> Vec<u32> {
     tables
         .values()
         .flat_map(|t| t.offset()..t.offset() + t.len())
         .collect()
 }
 
-fn identity(backend: &Backend) -> (Addr, u16, u8, u8) {
+fn backend_identity(backend: &Backend) -> (Addr, u16, u8, u8) {
     (
         backend.addr,
         backend.port.get(),
@@ -135,218 +141,247 @@ fn identity(backend: &Backend) -> (Addr, u16, u8, u8) {
     )
 }
 
-/// Puts `image` in force on top of `before`; what is given up does not rest.
-pub(super) fn apply(before: &InUse, image: &MapImage) -> InUse {
-    let mut after = InUse::of(image);
+/// Returns the live state after applying `image` on top of `before`. Freed identifiers are not
+/// quarantined.
+pub(super) fn simulate_apply(before: &LiveMapState, image: &MapImage) -> LiveMapState {
+    let mut after = LiveMapState::from_image(image);
     for backend in before.backends.iter() {
         if after.backends.get(backend.id.index()).is_none() {
             let mut dead = *backend;
-            dead.alive = 0;
+            dead.liveness = 0;
             after.backends.insert(dead);
         }
     }
-    // Those of backends that are gone stay for some seconds.
-    for (&addr, &primary) in &before.primaries {
-        after.primaries.entry(addr).or_insert(primary);
+    // The reverse-NAT entries of removed backends stay for a few seconds.
+    for (&addr, &entry) in &before.stateless_rev_nat {
+        after.stateless_rev_nat.entry(addr).or_insert(entry);
     }
     after
 }
 
-fn history() -> impl Strategy<Value = Vec<BTreeMap<u8, Service>>> {
-    let states = prop::collection::btree_map(0_u8..8, service(), 0..6);
+fn arbitrary_history() -> impl Strategy<Value = Vec<BTreeMap<u8, Service>>> {
+    let states = prop::collection::btree_map(0_u8..8, arbitrary_service(), 0..6);
     prop::collection::vec(states, 1..5)
 }
 
 proptest! {
     #[test]
-    fn what_lives_on_keeps_its_number_and_what_is_new_disturbs_nothing(states in history()) {
-        let mut in_use = InUse::default();
+    fn live_objects_keep_their_ids_and_new_objects_never_reuse_live_ids(states in arbitrary_history()) {
+        let mut live_state = LiveMapState::default();
         for services in states {
-            let desired = state(&services);
-            let image = compile(&desired, &surroundings(), &in_use).expect("fits");
-            let live = || in_use.backends.iter().filter(|backend| backend.alive != 0);
+            let desired = desired_from_numbered(&services);
+            let image = compile(&desired, &test_node_facts(), &live_state).expect("fits");
+            let live = || live_state.backends.iter().filter(|backend| backend.liveness != 0);
             for backend in image.backends.values() {
-                prop_assert!(backend.id.index() > 0 && backend.alive == Backend::ALIVE);
-                let before = live().find(|old| identity(old) == identity(backend));
+                prop_assert!(backend.id.index() > 0 && backend.liveness == Backend::ALIVE);
+                let before = live().find(|old| backend_identity(old) == backend_identity(backend));
                 match before {
                     Some(old) => prop_assert_eq!(old.id, backend.id),
                     None => {
-                        // A new one takes no id that any flow may remember.
-                        let known = |old: &&Backend| old.id.index() == backend.id.index();
-                        let former = in_use.backends.iter().find(known);
-                        prop_assert!(former.is_none_or(|old| old.alive == 0));
-                        let generation = former.map_or(0, |old| old.id.generation() + 1);
+                        // A new backend never gets an ID that a flow entry may still refer to.
+                        let has_same_index = |old: &&Backend| old.id.index() == backend.id.index();
+                        let predecessor = live_state.backends.iter().find(has_same_index);
+                        prop_assert!(predecessor.is_none_or(|old| old.liveness == 0));
+                        let generation = predecessor.map_or(0, |old| old.id.generation() + 1);
                         prop_assert_eq!(backend.id.generation(), generation);
                     }
                 }
             }
-            // No slot is in two tables, and a table that moved or is new lies on no
-            // slot that is in use, even by a service that goes.
-            let all = slots_of(&image.services);
-            let distinct: HashSet<_> = all.iter().collect();
-            prop_assert_eq!(all.len(), distinct.len());
-            let occupied: HashSet<_> = slots_of(&in_use.services).into_iter().collect();
+            // Tables do not overlap. A new or moved table uses no live slot, not even one of a
+            // service that is being removed.
+            let slots = occupied_slots(&image.services);
+            let distinct: HashSet<_> = slots.iter().collect();
+            prop_assert_eq!(slots.len(), distinct.len());
+            let occupied: HashSet<_> = occupied_slots(&live_state.services).into_iter().collect();
             for (index, table) in &image.services {
-                if in_use.services.get(index) == Some(table) {
+                if live_state.services.get(index) == Some(table) {
                     continue;
                 }
-                let same_place = in_use
+                let same_shape = live_state
                     .services
                     .get(index)
                     .is_some_and(|old| old.len() == table.len() && old.algorithm() == table.algorithm());
-                // One without slots may say why there are none.
-                prop_assert!(!same_place || table.is_empty(), "moved without need");
+                // An empty table may change, because it encodes the reason why it is empty.
+                prop_assert!(!same_shape || table.is_empty(), "moved without need");
                 let range = table.offset()..table.offset() + table.len();
                 prop_assert!(range.into_iter().all(|slot| !occupied.contains(&slot)));
             }
             for (frontend, entry) in &image.frontends {
                 prop_assert!(image.services.contains_key(&entry.service()));
-                prop_assert!(image.addresses[&frontend.addr].contains(AddressUse::VIP));
-                prop_assert!(image.internal.contains_key(frontend));
+                prop_assert!(image.addresses[&frontend.addr].contains(AddressRoles::VIP));
+                prop_assert!(image.socket_frontends.contains_key(frontend));
             }
-            for (frontend, index) in &image.internal {
+            for (frontend, index) in &image.socket_frontends {
                 prop_assert!(image.services.contains_key(index));
                 let cluster = !image.frontends.contains_key(frontend);
                 prop_assert!(!cluster || !image.addresses.contains_key(&frontend.addr));
             }
-            in_use = apply(&in_use, &image);
-            let again = compile(&desired, &surroundings(), &in_use).expect("fits");
-            prop_assert_eq!(image, again, "what is in force changes");
+            live_state = simulate_apply(&live_state, &image);
+            let recompiled = compile(&desired, &test_node_facts(), &live_state).expect("fits");
+            prop_assert_eq!(image, recompiled, "recompiling the applied state changed the image");
         }
     }
 
     #[test]
-    fn other_services_are_left_alone(
-        services in prop::collection::btree_map(0_u8..8, service(), 2..6),
-        gone in any::<prop::sample::Index>(),
-        new in service(),
+    fn adding_and_removing_a_service_leaves_other_services_unchanged(
+        services in prop::collection::btree_map(0_u8..8, arbitrary_service(), 2..6),
+        removed in any::<prop::sample::Index>(),
+        new in arbitrary_service(),
     ) {
-        // Frontends of their own, so that no change of one changes another.
-        let alone = |(n, it): (u8, Service)| (n, at(&[n].into(), Protocol::Tcp, it));
-        let mut services: BTreeMap<u8, Service> = services.into_iter().map(alone).collect();
-        let first = compile(&state(&services), &surroundings(), &InUse::default()).expect("fits");
-        let in_use = InUse::of(&first);
-        let gone = *services.keys().nth(gone.index(services.len())).expect("one");
-        services.remove(&gone);
-        services.extend([alone((100, new))]);
-        let second = compile(&state(&services), &surroundings(), &in_use).expect("fits");
-        for (index, known) in &first.names {
-            if *known == name(gone) {
+        // Give each service its own frontends, so that changing one service cannot affect another.
+        let with_own_frontends = |(n, service): (u8, Service)| (n, with_frontends(&[n].into(), Protocol::Tcp, service));
+        let mut services: BTreeMap<u8, Service> = services.into_iter().map(with_own_frontends).collect();
+        let first = compile(&desired_from_numbered(&services), &test_node_facts(), &LiveMapState::default()).expect("fits");
+        let live_state = LiveMapState::from_image(&first);
+        let removed = *services.keys().nth(removed.index(services.len())).expect("one");
+        services.remove(&removed);
+        services.extend([with_own_frontends((100, new))]);
+        let second = compile(&desired_from_numbered(&services), &test_node_facts(), &live_state).expect("fits");
+        for (index, known_name) in &first.service_names {
+            if *known_name == service_name(removed) {
                 prop_assert!(!second.services.contains_key(index));
                 continue;
             }
-            prop_assert_eq!(second.names.get(index), Some(known));
+            prop_assert_eq!(second.service_names.get(index), Some(known_name));
             prop_assert_eq!(second.services[index], first.services[index]);
-            let at = first.services[index].offset();
+            let offset = first.services[index].offset();
             if !first.services[index].is_empty() {
-                prop_assert_eq!(&second.tables[&at], &first.tables[&at]);
+                prop_assert_eq!(&second.slots_by_offset[&offset], &first.slots_by_offset[&offset]);
             }
         }
     }
 
     #[test]
-    fn only_endpoints_that_may_take_new_flows_have_slots(service in service()) {
+    fn only_endpoints_that_may_take_new_flows_have_slots(service in arbitrary_service()) {
         let service = Service {
             external_policy: TrafficPolicy::Cluster,
             internal_policy: TrafficPolicy::Cluster,
             ..service
         };
-        let desired = state(&[(0, service.clone())].into());
-        let image = compile(&desired, &surroundings(), &InUse::default()).expect("fits");
-        let slots = image.tables.values().flat_map(|slots| slots.iter());
-        let named = slots.map(|slot| image.backends[&slot.current().index()].addr.to_ip());
-        let named: BTreeSet<IpAddr> = named.collect();
-        let with = |wanted| -> BTreeSet<IpAddr> {
-            let all = service.endpoints.iter();
-            let all = all.filter(|(_, it)| it.weight > 0 && it.condition == wanted);
-            all.map(|(at, _)| at.ip()).collect()
+        let desired = desired_from_numbered(&[(0, service.clone())].into());
+        let image = compile(&desired, &test_node_facts(), &LiveMapState::default()).expect("fits");
+        let slots = image.slots_by_offset.values().flat_map(|slots| slots.iter());
+        let backend_ips = slots.map(|slot| image.backends[&slot.current().index()].addr.to_ip());
+        let backend_ips: BTreeSet<IpAddr> = backend_ips.collect();
+        let ips_with_condition = |condition| -> BTreeSet<IpAddr> {
+            let endpoints = service.endpoints.iter();
+            let matching = endpoints.filter(|(_, endpoint)| endpoint.weight > 0 && endpoint.condition == condition);
+            matching.map(|(addr, _)| addr.ip()).collect()
         };
-        let ready = with(Condition::Ready);
-        prop_assert_eq!(named, if ready.is_empty() { with(Condition::Draining) } else { ready });
+        let ready = ips_with_condition(EndpointCondition::Ready);
+        prop_assert_eq!(backend_ips, if ready.is_empty() { ips_with_condition(EndpointCondition::Draining) } else { ready });
         prop_assert_eq!(image.backends.len(), service.endpoints.len());
     }
 }
 
-fn one(n: u8) -> BTreeMap<u8, Service> {
-    BTreeMap::from([(n, plain(n))])
+fn single_service(n: u8) -> BTreeMap<u8, Service> {
+    BTreeMap::from([(n, simple_service(n))])
 }
 
-/// A service of one address and one pod.
-fn plain(n: u8) -> Service {
+/// Returns a service with one load balancer address and one pod.
+fn simple_service(n: u8) -> Service {
     let service = Service {
-        endpoints: [pod(n, 1, Condition::Ready)].into(),
+        endpoints: [pod_endpoint(n, 1, EndpointCondition::Ready)].into(),
         ..Service::default()
     };
-    at(&[n].into(), Protocol::Tcp, service)
+    with_frontends(&[n].into(), Protocol::Tcp, service)
 }
 
 #[test]
-fn what_rests_is_not_given_out() {
-    let in_use = InUse {
-        resting_services: BTreeSet::from([0, 1]),
-        resting_backends: BTreeSet::from([1, 3]),
-        resting_slots: BTreeMap::from([(0, 5), (6, 10)]),
-        ..InUse::default()
+fn quarantined_indices_and_slots_are_not_allocated() {
+    let live_state = LiveMapState {
+        quarantined_services: BTreeSet::from([0, 1]),
+        quarantined_backends: BTreeSet::from([1, 3]),
+        quarantined_slots: BTreeMap::from([(0, 5), (6, 10)]),
+        ..LiveMapState::default()
     };
-    let image = compile(&state(&one(1)), &surroundings(), &in_use).expect("fits");
+    let image = compile(
+        &desired_from_numbered(&single_service(1)),
+        &test_node_facts(),
+        &live_state,
+    )
+    .expect("fits");
     assert_eq!(image.services.keys().collect::<Vec<_>>(), [&2]);
     assert_eq!(image.backends.keys().collect::<Vec<_>>(), [&2]);
     assert_eq!(image.services[&2].offset(), 5, "the gap of one slot");
 }
 
 #[test]
-fn the_place_of_a_backend_that_connections_go_on_with_is_given_out_last() {
-    let first = compile(&state(&one(1)), &surroundings(), &InUse::default()).expect("fits");
-    let gone = apply(&InUse::of(&first), &MapImage::default());
-    let index = |in_use: &InUse| {
-        let image = compile(&state(&one(2)), &surroundings(), in_use).expect("fits");
+fn index_of_a_removed_backend_is_reused_last_if_its_connections_are_kept() {
+    let first = compile(
+        &desired_from_numbered(&single_service(1)),
+        &test_node_facts(),
+        &LiveMapState::default(),
+    )
+    .expect("fits");
+    let removed = simulate_apply(&LiveMapState::from_image(&first), &MapImage::default());
+    let index = |live_state: &LiveMapState| {
+        let image = compile(
+            &desired_from_numbered(&single_service(2)),
+            &test_node_facts(),
+            live_state,
+        )
+        .expect("fits");
         let id = image.backends.values().next().expect("one").id;
         let addresses = image.addresses.iter();
-        let local = addresses.filter(|(_, usage)| usage.contains(AddressUse::LOCAL_BACKEND));
+        let local = addresses.filter(|(_, usage)| usage.contains(AddressRoles::LOCAL_BACKEND));
         (id.to_string(), local.count())
     };
-    assert_eq!(index(&gone), ("1.1".into(), 1));
-    let mut gone = InUse {
-        leaves_gone: true,
-        ..gone
+    assert_eq!(index(&removed), ("1.1".into(), 1));
+    let mut removed = LiveMapState {
+        keeps_removed_backend_flows: true,
+        ..removed
     };
     assert_eq!(
-        index(&gone),
+        index(&removed),
         ("2.0".into(), 2),
         "replies still come from it"
     );
     for index in 2..MAX_BACKENDS as u32 {
-        let mut dead = *gone.backends.get(1).expect("there");
+        let mut dead = *removed.backends.get(1).expect("there");
         dead.id = BackendId::new(index, 1);
-        gone.backends.insert(dead);
+        removed.backends.insert(dead);
     }
-    assert_eq!(index(&gone).0, "1.1", "better than none");
+    assert_eq!(
+        index(&removed).0,
+        "1.1",
+        "reused when no other index is free"
+    );
 }
 
 #[test]
-fn an_index_goes_to_one_of_two_services_that_were_one() {
-    let joined = at(&[1, 2].into(), Protocol::Tcp, plain(1));
-    let joined = state(&[(1, joined)].into());
-    let first = compile(&joined, &surroundings(), &InUse::default()).expect("fits");
-    let in_use = InUse::of(&first);
-    let parted = BTreeMap::from([(1, plain(1)), (2, plain(2))]);
-    let image = compile(&state(&parted), &surroundings(), &in_use).expect("fits");
-    let indices: BTreeSet<_> = image.frontends.values().map(|it| it.service()).collect();
+fn splitting_a_service_gives_each_half_a_distinct_index() {
+    let joined = with_frontends(&[1, 2].into(), Protocol::Tcp, simple_service(1));
+    let joined = desired_from_numbered(&[(1, joined)].into());
+    let first = compile(&joined, &test_node_facts(), &LiveMapState::default()).expect("fits");
+    let live_state = LiveMapState::from_image(&first);
+    let split = BTreeMap::from([(1, simple_service(1)), (2, simple_service(2))]);
+    let image = compile(
+        &desired_from_numbered(&split),
+        &test_node_facts(),
+        &live_state,
+    )
+    .expect("fits");
+    let indices: BTreeSet<_> = image
+        .frontends
+        .values()
+        .map(|value| value.service())
+        .collect();
     assert_eq!(indices, BTreeSet::from([0, 1]));
 }
 
 #[test]
-fn what_does_not_fit_is_named_with_the_remedy() {
-    let desired = capacity::large(0..33);
-    let error = compile(&desired, &surroundings(), &InUse::default()).expect_err("full");
+fn compile_errors_name_the_service_and_the_remedy() {
+    let desired = capacity::large_maglev_services(0..33);
+    let error = compile(&desired, &test_node_facts(), &LiveMapState::default()).expect_err("full");
     let text = error.to_string();
     assert!(text.contains("65537 slots of default/s"), "{text}");
     assert!(text.contains("naru.dev/maglev-slots"), "{text}");
 
-    let mut twice = state(&one(1));
-    let service = twice.services[&name(1)].clone();
-    twice.services.insert(name(0), service);
-    let error = compile(&twice, &surroundings(), &InUse::default()).expect_err("twice");
+    let mut twice = desired_from_numbered(&single_service(1));
+    let service = twice.services[&service_name(1)].clone();
+    twice.services.insert(service_name(0), service);
+    let error = compile(&twice, &test_node_facts(), &LiveMapState::default()).expect_err("twice");
     assert_eq!(
         error.to_string(),
         "192.0.2.1:80/tcp is a frontend of both default/s00:80 and default/s01:80; \
@@ -355,82 +390,117 @@ fn what_does_not_fit_is_named_with_the_remedy() {
 }
 
 #[test]
-fn the_unhealthy_keep_their_places_and_take_nobody_even_where_all_are() {
-    let mut service = plain(1);
-    service
-        .endpoints
-        .extend([pod(2, 1, Condition::Ready), pod(3, 1, Condition::Draining)]);
-    let mut desired = state(&[(1, service)].into());
-    let slots = |desired: &Desired| {
-        let image = compile(desired, &surroundings(), &InUse::default()).expect("fits");
-        assert_eq!(image.backends.len(), 3, "old flows go on");
-        let all = desired.services.values().flat_map(|it| &it.endpoints);
-        let failed = all.filter(|(_, it)| it.condition == Condition::Unhealthy);
+fn unhealthy_endpoints_keep_their_backends_but_get_no_slots_even_if_all_are_unhealthy() {
+    let mut service = simple_service(1);
+    service.endpoints.extend([
+        pod_endpoint(2, 1, EndpointCondition::Ready),
+        pod_endpoint(3, 1, EndpointCondition::Draining),
+    ]);
+    let mut desired = desired_from_numbered(&[(1, service)].into());
+    let slots = |desired: &DesiredState| {
+        let image = compile(desired, &test_node_facts(), &LiveMapState::default()).expect("fits");
+        assert_eq!(
+            image.backends.len(),
+            3,
+            "existing flows keep their backends"
+        );
+        let endpoints = desired
+            .services
+            .values()
+            .flat_map(|service| &service.endpoints);
+        let failed =
+            endpoints.filter(|(_, endpoint)| endpoint.condition == EndpointCondition::Unhealthy);
         let marked = image.backends.values();
-        let marked = marked.filter(|it| it.alive == Backend::FAILED);
+        let marked = marked.filter(|backend| backend.liveness == Backend::FAILED);
         assert_eq!(failed.count(), marked.count());
-        let slots = image.tables.values().flat_map(|slots| slots.iter());
+        let slots = image
+            .slots_by_offset
+            .values()
+            .flat_map(|slots| slots.iter());
         slots
             .map(|slot| image.backends[&slot.current().index()].addr.to_string())
             .collect::<Vec<_>>()
     };
-    let mut fall = |ip: u8| {
-        let service = desired.services.get_mut(&name(1)).expect("there");
-        let endpoint = service.endpoints.get_mut(&addr(PODS, ip, 8080));
+    let mut mark_unhealthy = |ip: u8| {
+        let service = desired.services.get_mut(&service_name(1)).expect("there");
+        let endpoint = service
+            .endpoints
+            .get_mut(&addr_in_network(POD_NET, ip, 8080));
         let endpoint = endpoint.expect("there");
-        endpoint.condition = Condition::Unhealthy;
+        endpoint.condition = EndpointCondition::Unhealthy;
         slots(&desired)
     };
-    assert_eq!(fall(1), ["10.0.0.2"]);
-    // Who ends but still serves is better than nobody.
-    assert_eq!(fall(2), ["10.0.0.3"]);
-    assert_eq!(fall(3), [""; 0]);
+    assert_eq!(mark_unhealthy(1), ["10.0.0.2"]);
+    // A terminating endpoint that still serves is better than no endpoint.
+    assert_eq!(mark_unhealthy(2), ["10.0.0.3"]);
+    assert_eq!(mark_unhealthy(3), [""; 0]);
 }
 
 #[test]
 fn each_family_has_its_own_table_and_its_own_endpoints() {
-    let mut desired = state(&one(1));
-    let service = desired.services.get_mut(&name(1)).expect("there");
-    service.frontends.insert(tcp("[fd00::1]:80"));
-    let before = compile(&state(&one(1)), &surroundings(), &InUse::default()).expect("fits");
-    let image = compile(&desired, &surroundings(), &InUse::of(&before)).expect("fits");
+    let mut desired = desired_from_numbered(&single_service(1));
+    let service = desired.services.get_mut(&service_name(1)).expect("there");
+    service.frontends.insert(tcp_frontend("[fd00::1]:80"));
+    let before = compile(
+        &desired_from_numbered(&single_service(1)),
+        &test_node_facts(),
+        &LiveMapState::default(),
+    )
+    .expect("fits");
+    let image = compile(
+        &desired,
+        &test_node_facts(),
+        &LiveMapState::from_image(&before),
+    )
+    .expect("fits");
     let lens: Vec<_> = image.services.values().map(|table| table.len()).collect();
     assert_eq!(lens, [1, 0], "IPv4 as before, IPv6 has no endpoint");
-    let names: BTreeSet<_> = image.names.values().collect();
+    let names: BTreeSet<_> = image.service_names.values().collect();
     assert_eq!(names.len(), 1);
     assert_eq!(image.frontends.len(), 2);
 }
 
 #[test]
-fn node_ports_give_way_to_what_was_given_by_name_and_clash_with_each_other() {
+fn fixed_frontends_override_node_ports_and_duplicate_node_ports_are_rejected() {
     let node_port = Some(lb_model::NodePort {
         port: 80,
         protocol: Protocol::Tcp,
         families: BTreeSet::from([Family::V4]),
         left_to_kube_proxy: false,
     });
-    let mut desired = state(&BTreeMap::from([(1, plain(1)), (2, plain(2))]));
+    let mut desired = desired_from_numbered(&BTreeMap::from([
+        (1, simple_service(1)),
+        (2, simple_service(2)),
+    ]));
     let ip: IpAddr = [192, 0, 2, 1].into();
-    let surroundings = Surroundings {
+    let node_facts = NodeFacts {
         node_port_addresses: BTreeSet::from([
             ip,
             [192, 0, 2, 9].into(),
             "fd00::9".parse().expect("ip"),
         ]),
         host_addresses: BTreeSet::from([ip]),
-        ..surroundings()
+        ..test_node_facts()
     };
-    desired.services.get_mut(&name(2)).expect("two").node_port = node_port.clone();
-    let image = compile(&desired, &surroundings, &InUse::default()).expect("fits");
-    let of = |text: &str| {
-        let entry = image.frontends.get(&key(&tcp(text)))?;
-        image.names.get(&entry.service())
+    desired
+        .services
+        .get_mut(&service_name(2))
+        .expect("two")
+        .node_port = node_port.clone();
+    let image = compile(&desired, &node_facts, &LiveMapState::default()).expect("fits");
+    let owner_of = |text: &str| {
+        let entry = image.frontends.get(&frontend_key(&tcp_frontend(text)))?;
+        image.service_names.get(&entry.service())
     };
-    assert_eq!(of("192.0.2.1:80"), Some(&name(1)));
-    assert_eq!(of("192.0.2.9:80"), Some(&name(2)));
-    assert_eq!(of("[fd00::9]:80"), None);
+    assert_eq!(owner_of("192.0.2.1:80"), Some(&service_name(1)));
+    assert_eq!(owner_of("192.0.2.9:80"), Some(&service_name(2)));
+    assert_eq!(owner_of("[fd00::9]:80"), None);
 
-    desired.services.get_mut(&name(1)).expect("one").node_port = node_port;
-    let error = compile(&desired, &surroundings, &InUse::default()).expect_err("twice");
+    desired
+        .services
+        .get_mut(&service_name(1))
+        .expect("one")
+        .node_port = node_port;
+    let error = compile(&desired, &node_facts, &LiveMapState::default()).expect_err("twice");
     assert!(error.to_string().contains("192.0.2.9:80/tcp"), "{error}");
 }

@@ -1,44 +1,54 @@
-//! Which endpoints are near enough, by the hints that a cluster gives them.
+//! Applies Kubernetes topology hints to decide which endpoints this node should use.
 
-use lb_model::{Condition, Endpoint, Hints};
+use lb_model::{Endpoint, EndpointCondition, TopologyHints};
 
-/// The label of a Node that names its zone.
-pub(super) const ZONE: &str = "topology.kubernetes.io/zone";
+/// The Node label that holds the node's zone.
+pub(super) const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
-/// Where clients are.
-pub(super) struct Place<'a> {
+/// The node and zone that clients connect from.
+pub(super) struct Locality<'a> {
     pub(super) node: &'a str,
     pub(super) zone: Option<&'a str>,
 }
 
-/// Whether an endpoint is for a place, by one kind of hint; none where it has no such hint.
-pub(super) type Hint = fn(&Place<'_>, &Hints) -> Option<bool>;
+/// Checks one kind of topology hint against a locality. Returns `None` if the endpoint has no hint
+/// of that kind.
+pub(super) type HintMatcher = fn(&Locality<'_>, &TopologyHints) -> Option<bool>;
 
-impl Place<'_> {
-    /// The kind of hint that counts, as kube-proxy has it: one that every ready endpoint has, and by
-    /// which some endpoint is for this place. Nodes come before zones.
-    pub(super) fn hint<'a>(
+impl Locality<'_> {
+    /// Selects the kind of hint to use, as kube-proxy does: every ready endpoint must have it, and
+    /// at least one must match this locality. Node hints take precedence over zone hints.
+    pub(super) fn select_hint_matcher<'a>(
         &self,
         endpoints: impl Iterator<Item = &'a Endpoint> + Clone,
-    ) -> Option<Hint> {
-        let ready = endpoints.filter(|it| it.condition == Condition::Ready && it.weight > 0);
-        let kinds: [Hint; 2] = [by_node, by_zone];
-        kinds.into_iter().find(|&hint| {
-            let mut all = ready.clone().map(|it| self.is_near(hint, it));
-            all.clone().all(|it| it.is_some()) && all.any(|it| it == Some(true))
+    ) -> Option<HintMatcher> {
+        let ready = endpoints.filter(|endpoint| {
+            endpoint.condition == EndpointCondition::Ready && endpoint.weight > 0
+        });
+        let kinds: [HintMatcher; 2] = [match_node_hint, match_zone_hint];
+        kinds.into_iter().find(|&matcher| {
+            let mut matches = ready
+                .clone()
+                .map(|endpoint| self.matches_endpoint(matcher, endpoint));
+            matches.clone().all(|matched| matched.is_some())
+                && matches.any(|matched| matched == Some(true))
         })
     }
 
-    pub(super) fn is_near(&self, hint: Hint, endpoint: &Endpoint) -> Option<bool> {
-        hint(self, endpoint.hints.as_deref()?)
+    pub(super) fn matches_endpoint(
+        &self,
+        matcher: HintMatcher,
+        endpoint: &Endpoint,
+    ) -> Option<bool> {
+        matcher(self, endpoint.hints.as_deref()?)
     }
 }
 
-fn by_node(place: &Place<'_>, hints: &Hints) -> Option<bool> {
-    (!hints.nodes.is_empty()).then(|| hints.nodes.contains(place.node))
+fn match_node_hint(locality: &Locality<'_>, hints: &TopologyHints) -> Option<bool> {
+    (!hints.nodes.is_empty()).then(|| hints.nodes.contains(locality.node))
 }
 
-fn by_zone(place: &Place<'_>, hints: &Hints) -> Option<bool> {
-    let is_ours = || place.zone.is_some_and(|zone| hints.zones.contains(zone));
-    (!hints.zones.is_empty()).then(is_ours)
+fn match_zone_hint(locality: &Locality<'_>, hints: &TopologyHints) -> Option<bool> {
+    let is_local_zone = || locality.zone.is_some_and(|zone| hints.zones.contains(zone));
+    (!hints.zones.is_empty()).then(is_local_zone)
 }

@@ -1,264 +1,285 @@
-//! The parts of services that have a slot table each: the frontends of one family and one
-//! traffic policy, with the endpoints of that family.
+//! Splits services into variants. A variant has its own slot table and consists of the frontends of
+//! one family and one traffic policy, with the endpoints of that family.
 //!
-//! Packets come by the external policy. Sockets of the node and its pods reach cluster IPs
-//! by the internal one, and all endpoints by any other frontend: what is inside already
-//! is not held to a policy for what comes in. So a service of one family has two tables
-//! at most.
+//! Packets from outside follow the external traffic policy. Sockets of the node and its pods follow
+//! the internal policy for cluster IPs. Through any other frontend they reach all endpoints,
+//! because the external policy does not apply to them. A service therefore has at most two slot
+//! tables per family.
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
     net::{IpAddr, SocketAddr},
 };
 
-use lb_common::{BackendId, Family, Mode, NodePortUse, Protocol};
+use lb_common::{BackendId, Family, Mode, NodePortState, Protocol};
 use lb_model::{
-    Condition, Desired, Endpoint, Frontend, Service, ServiceName, Surroundings, TrafficPolicy,
+    DesiredState, Endpoint, EndpointCondition, Frontend, NodeFacts, Service, ServiceName,
+    TrafficPolicy,
 };
 
 use super::{
-    CompileError, Result,
-    image::InUse,
-    key,
-    topology::{Place, ZONE},
+    CompileError, Result, frontend_key,
+    image::LiveMapState,
+    topology::{Locality, ZONE_LABEL},
 };
 
-/// Names a part: in the order of the services' names, without comparing any.
+/// Identifies a service variant. Keys sort in the order of the service names, without comparing
+/// strings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct PartName {
-    /// The service's place among all.
-    service: usize,
+pub(super) struct VariantKey {
+    /// The service's position in the list of all services, sorted by name.
+    service_position: usize,
     pub(super) family: Family,
     policy: TrafficPolicy,
 }
 
-/// The part of a service that is of one family and one policy.
-pub(super) struct Part<'a> {
-    /// The service's.
+/// The part of a service that has one address family and one traffic policy, and therefore one slot
+/// table.
+pub(super) struct ServiceVariant<'a> {
+    /// The name of the service that this variant belongs to.
     pub(super) name: &'a ServiceName,
     pub(super) service: &'a Service,
     pub(super) protocol: Protocol,
-    /// Which endpoints take new flows.
+    /// The traffic policy, which selects the endpoints that receive new flows.
     pub(super) policy: TrafficPolicy,
-    /// What packets come by; node ports on every address are among them.
-    pub(super) frontends: BTreeSet<Frontend>,
-    /// What sockets of the node come by.
-    pub(super) internal: BTreeSet<Frontend>,
-    /// By address.
-    pub(super) endpoints: Vec<Located<'a>>,
+    /// The frontends for packets from outside, including the node port on each node address.
+    pub(super) packet_frontends: BTreeSet<Frontend>,
+    /// The frontends for the node's own sockets.
+    pub(super) socket_frontends: BTreeSet<Frontend>,
+    /// The endpoints of this variant's family, sorted by address.
+    pub(super) endpoints: Vec<ResolvedEndpoint<'a>>,
 }
 
-/// An endpoint of a part, with what is looked up of it once and asked for many times.
-pub(super) struct Located<'a> {
+/// An endpoint of a service variant, with derived properties that are computed once and used often.
+pub(super) struct ResolvedEndpoint<'a> {
     pub(super) addr: SocketAddr,
     pub(super) endpoint: &'a Endpoint,
-    pub(super) reach: Reach,
-    /// Whether clients should use others, which are nearer.
-    pub(super) is_far: bool,
-    /// The backend that it is; none before [`super::backends::assign`].
-    pub(super) id: BackendId,
+    pub(super) path: ForwardingPath,
+    /// Whether topology hints direct this node's clients to other endpoints.
+    pub(super) is_excluded_by_hints: bool,
+    /// The ID of the endpoint's backend. It is `NONE` until [`super::backends::assign_ids`] has
+    /// run.
+    pub(super) backend_id: BackendId,
 }
 
-/// How packets reach a backend.
+/// The path by which packets reach a backend: local delivery, NAT, or DSR through a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) enum Reach {
+pub(super) enum ForwardingPath {
     Local,
     Nat,
-    /// By the peer that has this address.
+    /// Direct server return through the peer node with this address.
     Dsr(IpAddr),
 }
 
-/// The parts that clients can reach, and the owner of every frontend.
-pub(super) struct Parts<'a> {
-    pub(super) parts: BTreeMap<PartName, Part<'a>>,
-    /// To packets.
-    pub(super) owners: Owners,
-    /// To sockets of the node.
-    pub(super) internal: Owners,
+/// All service variants that clients can reach, and the variant that owns each frontend.
+pub(super) struct ServiceVariants<'a> {
+    pub(super) variants: BTreeMap<VariantKey, ServiceVariant<'a>>,
+    /// The owner of each frontend for packets from outside.
+    pub(super) packet_owners: FrontendOwners,
+    /// The owner of each frontend for the node's own sockets.
+    pub(super) socket_owners: FrontendOwners,
 }
 
-type Owners = BTreeMap<Frontend, PartName>;
-/// All services, by their places in the names of their parts.
-type Services<'a> = [(&'a ServiceName, &'a Service)];
+type FrontendOwners = BTreeMap<Frontend, VariantKey>;
+/// All services, sorted by name. A `VariantKey` refers to a position in this list.
+type ServiceList<'a> = [(&'a ServiceName, &'a Service)];
 
-/// Takes the services apart; refuses what no two map entries could say.
-pub(super) fn parts<'a>(
-    desired: &'a Desired,
-    surroundings: &Surroundings,
-    in_use: &InUse,
-) -> Result<Parts<'a>> {
-    let services: Vec<_> = desired.services.iter().collect();
-    let zone = desired.nodes.get(&surroundings.node);
-    let zone = zone.and_then(|it| it.labels.get(ZONE));
+/// Splits the services into variants. Fails if two services have the same frontend, or if a service
+/// mixes protocols.
+pub(super) fn split_into_variants<'a>(
+    effective: &'a DesiredState,
+    node_facts: &NodeFacts,
+    live_state: &LiveMapState,
+) -> Result<ServiceVariants<'a>> {
+    let services: Vec<_> = effective.services.iter().collect();
+    let zone = effective.nodes.get(&node_facts.node_name);
+    let zone = zone.and_then(|node| node.labels.get(ZONE_LABEL));
     let zone = zone.map(String::as_str);
-    let owners = owners(&services, surroundings, in_use)?;
-    let internal = internal(&services, surroundings, &owners)?;
-    let mut parts = BTreeMap::new();
-    let here = (surroundings, zone);
-    for (&frontend, &name) in &owners {
-        let part = parts.entry(name);
-        let part = part.or_insert_with(|| part_of(&services, name, frontend, here));
-        part.frontends.insert(frontend);
+    let packet_owners = assign_packet_frontends(&services, node_facts, live_state)?;
+    let socket_owners = assign_socket_frontends(&services, node_facts, &packet_owners)?;
+    let mut variants = BTreeMap::new();
+    let local_node = (node_facts, zone);
+    for (&frontend, &variant_key) in &packet_owners {
+        let variant = variants.entry(variant_key);
+        let variant =
+            variant.or_insert_with(|| build_variant(&services, variant_key, frontend, local_node));
+        variant.packet_frontends.insert(frontend);
     }
-    for (&frontend, &name) in &internal {
-        let part = parts.entry(name);
-        let part = part.or_insert_with(|| part_of(&services, name, frontend, here));
-        part.internal.insert(frontend);
+    for (&frontend, &variant_key) in &socket_owners {
+        let variant = variants.entry(variant_key);
+        let variant =
+            variant.or_insert_with(|| build_variant(&services, variant_key, frontend, local_node));
+        variant.socket_frontends.insert(frontend);
     }
     for &(name, service) in &services {
         let protocol = service.protocol();
-        let of_node = service.node_port.iter().map(|it| it.protocol);
-        let mut protocols = service.named().map(|it| it.protocol).chain(of_node);
-        if protocols.any(|other| Some(other) != protocol) {
+        let node_port_protocol = service.node_port.iter().map(|node_port| node_port.protocol);
+        let mut protocols = service
+            .fixed_frontends()
+            .map(|frontend| frontend.protocol)
+            .chain(node_port_protocol);
+        if protocols.any(|frontend_protocol| Some(frontend_protocol) != protocol) {
             return Err(CompileError::MixedProtocols(name.clone()));
         }
     }
-    Ok(Parts {
-        parts,
-        owners,
-        internal,
+    Ok(ServiceVariants {
+        variants,
+        packet_owners,
+        socket_owners,
     })
 }
 
-/// The owners of all frontends that packets come by.
-fn owners(services: &Services<'_>, surroundings: &Surroundings, in_use: &InUse) -> Result<Owners> {
+/// Assigns each frontend for packets from outside to the variant that owns it.
+fn assign_packet_frontends(
+    services: &ServiceList<'_>,
+    node_facts: &NodeFacts,
+    live_state: &LiveMapState,
+) -> Result<FrontendOwners> {
     let mut owners = BTreeMap::new();
-    let give = |owners: &mut Owners, frontend, place, service: &Service| {
+    let assign = |owners: &mut FrontendOwners, frontend, position, service: &Service| {
         let policy = service.external_policy;
-        own(owners, frontend, (services, place), policy)
+        assign_frontend(owners, frontend, (services, position), policy)
     };
-    for (place, (_, service)) in services.iter().enumerate() {
-        for &frontend in service.frontends.union(&service.external) {
-            give(&mut owners, frontend, place, service)?;
+    for (position, (_, service)) in services.iter().enumerate() {
+        for &frontend in service.frontends.union(&service.external_ip_frontends) {
+            assign(&mut owners, frontend, position, service)?;
         }
     }
-    // What a service was given by name is its own, also where it is another one's node
-    // port, as kube-proxy has it.
-    let given: BTreeSet<Frontend> = owners.keys().copied().collect();
-    for (place, (_, service)) in services.iter().enumerate() {
-        for frontend in on_node(service, &surroundings.node_port_addresses) {
-            let drains = || in_use.frontends.contains_key(&key(&frontend));
-            if !given.contains(&frontend) && (service.served_node_port().is_some() || drains()) {
-                give(&mut owners, frontend, place, service)?;
+    // As with kube-proxy, a frontend with a fixed address takes precedence over another service's
+    // node port.
+    let fixed_frontends: BTreeSet<Frontend> = owners.keys().copied().collect();
+    for (position, (_, service)) in services.iter().enumerate() {
+        for frontend in node_port_frontends(service, &node_facts.node_port_addresses) {
+            let drains = || live_state.frontends.contains_key(&frontend_key(&frontend));
+            if !fixed_frontends.contains(&frontend)
+                && (service.served_node_port().is_some() || drains())
+            {
+                assign(&mut owners, frontend, position, service)?;
             }
         }
     }
     Ok(owners)
 }
 
-/// The owners of all frontends that sockets of the node come by, where those are served.
-fn internal(
-    services: &Services<'_>,
-    surroundings: &Surroundings,
-    owners: &Owners,
-) -> Result<Owners> {
-    if !surroundings.sockets {
-        return Ok(Owners::new());
+/// Assigns each frontend for the node's own sockets to the variant that owns it. Returns no
+/// frontends if socket-level load balancing is off.
+fn assign_socket_frontends(
+    services: &ServiceList<'_>,
+    node_facts: &NodeFacts,
+    packet_owners: &FrontendOwners,
+) -> Result<FrontendOwners> {
+    if !node_facts.socket_lb_enabled {
+        return Ok(FrontendOwners::new());
     }
-    let everywhere = |name: PartName| PartName {
+    let with_cluster_policy = |variant_key: VariantKey| VariantKey {
         policy: TrafficPolicy::Cluster,
-        ..name
+        ..variant_key
     };
-    let mut internal: Owners = owners
+    let mut socket_owners: FrontendOwners = packet_owners
         .iter()
-        .filter(|(frontend, name)| {
-            node_port_use(services[name.service].1, frontend) != NodePortUse::DRAINING
+        .filter(|(frontend, variant_key)| {
+            node_port_use(services[variant_key.service_position].1, frontend)
+                != NodePortState::DRAINING
         })
-        .map(|(&frontend, &name)| (frontend, everywhere(name)))
+        .map(|(&frontend, &variant_key)| (frontend, with_cluster_policy(variant_key)))
         .collect();
-    for (place, (_, service)) in services.iter().enumerate() {
-        let on_loopback = on_node(service, &surroundings.loopback);
+    for (position, (_, service)) in services.iter().enumerate() {
+        let on_loopback = node_port_frontends(service, &node_facts.node_port_loopback_addresses);
         for frontend in on_loopback.filter(|_| service.served_node_port().is_some()) {
-            let all = TrafficPolicy::Cluster;
-            own(&mut internal, frontend, (services, place), all)?;
+            let policy = TrafficPolicy::Cluster;
+            assign_frontend(&mut socket_owners, frontend, (services, position), policy)?;
         }
-        for &frontend in &service.cluster {
-            own(
-                &mut internal,
+        for &frontend in &service.cluster_ip_frontends {
+            assign_frontend(
+                &mut socket_owners,
                 frontend,
-                (services, place),
+                (services, position),
                 service.internal_policy,
             )?;
         }
     }
-    Ok(internal)
+    Ok(socket_owners)
 }
 
-fn own(
-    owners: &mut Owners,
+fn assign_frontend(
+    owners: &mut FrontendOwners,
     frontend: Frontend,
-    (services, place): (&Services<'_>, usize),
+    (services, position): (&ServiceList<'_>, usize),
     policy: TrafficPolicy,
 ) -> Result<()> {
-    let part = PartName {
-        service: place,
+    let variant_key = VariantKey {
+        service_position: position,
         family: Family::of(frontend.addr.ip()),
         policy,
     };
     match owners.entry(frontend) {
         Entry::Vacant(entry) => {
-            entry.insert(part);
+            entry.insert(variant_key);
             Ok(())
         }
-        // An external IP that is also its cluster IP.
-        Entry::Occupied(mut entry) if entry.get().service == place => {
-            entry.insert(part);
+        // A service may use its own cluster IP as an external IP too.
+        Entry::Occupied(mut entry) if entry.get().service_position == position => {
+            entry.insert(variant_key);
             Ok(())
         }
-        Entry::Occupied(entry) => Err(CompileError::FrontendTwice {
+        Entry::Occupied(entry) => Err(CompileError::DuplicateFrontend {
             frontend,
-            one: services[entry.get().service].0.clone(),
-            other: services[place].0.clone(),
+            first: services[entry.get().service_position].0.clone(),
+            second: services[position].0.clone(),
         }),
     }
 }
 
-/// The part of this name, without its frontends, of which this is one; `zone` is this node's.
-fn part_of<'a>(
-    services: &Services<'a>,
-    name: PartName,
+/// Builds the variant for `variant_key`, without frontends. `frontend` supplies the protocol, and
+/// `zone` is this node's zone.
+fn build_variant<'a>(
+    services: &ServiceList<'a>,
+    variant_key: VariantKey,
     frontend: Frontend,
-    (surroundings, zone): (&Surroundings, Option<&str>),
-) -> Part<'a> {
-    let (named, service) = services[name.service];
+    (node_facts, zone): (&NodeFacts, Option<&str>),
+) -> ServiceVariant<'a> {
+    let (service_name, service) = services[variant_key.service_position];
     let endpoints = service.endpoints.iter();
-    let of_family = endpoints.filter(|(addr, _)| Family::of(addr.ip()) == name.family);
-    let place = Place {
-        node: &surroundings.node,
+    let family_endpoints =
+        endpoints.filter(|(addr, _)| Family::of(addr.ip()) == variant_key.family);
+    let locality = Locality {
+        node: &node_facts.node_name,
         zone,
     };
-    let hint = place.hint(of_family.clone().map(|(_, it)| it));
-    let located = of_family.map(|(&addr, endpoint)| Located {
+    let hint = locality.select_hint_matcher(family_endpoints.clone().map(|(_, endpoint)| endpoint));
+    let resolved = family_endpoints.map(|(&addr, endpoint)| ResolvedEndpoint {
         addr,
         endpoint,
-        reach: reach(service, addr, endpoint, surroundings),
-        is_far: hint.is_some_and(|hint| place.is_near(hint, endpoint) != Some(true)),
-        id: BackendId::NONE,
+        path: select_forwarding_path(service, addr, endpoint, node_facts),
+        is_excluded_by_hints: hint
+            .is_some_and(|hint| locality.matches_endpoint(hint, endpoint) != Some(true)),
+        backend_id: BackendId::NONE,
     });
-    Part {
-        name: named,
+    ServiceVariant {
+        name: service_name,
         service,
         protocol: frontend.protocol,
-        policy: name.policy,
-        frontends: BTreeSet::new(),
-        internal: BTreeSet::new(),
-        endpoints: located.collect(),
+        policy: variant_key.policy,
+        packet_frontends: BTreeSet::new(),
+        socket_frontends: BTreeSet::new(),
+        endpoints: resolved.collect(),
     }
 }
 
-/// Returns whether a frontend that packets reach a service by is its node port, and who serves that.
-pub(super) fn node_port_use(service: &Service, frontend: &Frontend) -> NodePortUse {
-    if service.frontends.contains(frontend) || service.external.contains(frontend) {
-        NodePortUse::NONE
+/// Returns whether a packet frontend is the service's node port and, if so, whether Naru serves it
+/// or only drains it.
+pub(super) fn node_port_use(service: &Service, frontend: &Frontend) -> NodePortState {
+    if service.frontends.contains(frontend) || service.external_ip_frontends.contains(frontend) {
+        NodePortState::NONE
     } else if service.served_node_port().is_some() {
-        NodePortUse::SERVED
+        NodePortState::SERVED
     } else {
-        NodePortUse::DRAINING
+        NodePortState::DRAINING
     }
 }
 
-/// A service's node port on each of some addresses.
-fn on_node<'a>(
+/// Returns the frontends of the service's node port on each of `addresses`.
+fn node_port_frontends<'a>(
     service: &'a Service,
     addresses: &'a BTreeSet<IpAddr>,
 ) -> impl Iterator<Item = Frontend> + 'a {
@@ -273,97 +294,110 @@ fn on_node<'a>(
     })
 }
 
-impl Part<'_> {
-    /// The endpoints that may take new flows as far as their place decides it.
-    pub(super) fn admitted(&self) -> impl Iterator<Item = &Located<'_>> {
-        let all = self.endpoints.iter();
-        all.filter(|it| match self.policy {
-            TrafficPolicy::Cluster => !it.is_far,
-            TrafficPolicy::Local => it.is_here(),
+impl ServiceVariant<'_> {
+    /// Returns the endpoints that the traffic policy and topology hints allow to receive new flows.
+    pub(super) fn eligible_endpoints(&self) -> impl Iterator<Item = &ResolvedEndpoint<'_>> {
+        let endpoints = self.endpoints.iter();
+        endpoints.filter(|endpoint| match self.policy {
+            TrafficPolicy::Cluster => !endpoint.is_excluded_by_hints,
+            TrafficPolicy::Local => endpoint.is_local(),
         })
     }
 
-    /// Whether its policy keeps flows from the endpoints that would take them, which are all on other
-    /// nodes.
-    pub(super) fn is_elsewhere(&self) -> bool {
-        let takes = |it: &Located<'_>| it.endpoint.condition != Condition::Unhealthy;
-        self.policy == TrafficPolicy::Local && self.endpoints.iter().any(takes)
+    /// Whether the policy is Local and the service has a healthy endpoint. For a variant with an
+    /// empty slot table, this means that the usable endpoints are all on other nodes.
+    pub(super) fn is_blocked_by_local_policy(&self) -> bool {
+        let is_healthy = |endpoint: &ResolvedEndpoint<'_>| {
+            endpoint.endpoint.condition != EndpointCondition::Unhealthy
+        };
+        self.policy == TrafficPolicy::Local && self.endpoints.iter().any(is_healthy)
     }
 
-    /// Whether packets of a flow find its backend without a record of it, as long as nothing
-    /// changes: by a hash that every node which may get the VIP computes alike, and reaches the
-    /// same endpoints by.
-    pub(super) fn computes(&self, surroundings: &Surroundings) -> bool {
+    /// Whether packets can find their backend without a flow entry while the slot table stays the
+    /// same. This requires a hash that every node that may receive the VIP computes identically,
+    /// over the same endpoints.
+    pub(super) fn can_be_stateless(&self, node_facts: &NodeFacts) -> bool {
         let mut endpoints = self.endpoints.iter();
-        let agreed = self.policy == TrafficPolicy::Cluster
-            && self.service.elsewhere == Mode::Dsr
-            // By hints each node has others.
-            && endpoints.all(|it| it.endpoint.hints.is_none());
-        self.service.algorithm.hashes()
-            && self.service.affinity.is_none()
-            && (agreed || !surroundings.shared)
+        let all_nodes_agree = self.policy == TrafficPolicy::Cluster
+            && self.service.remote_mode == Mode::Dsr
+            // With topology hints, each node selects different endpoints.
+            && endpoints.all(|endpoint| endpoint.endpoint.hints.is_none());
+        self.service.algorithm.is_hash_based()
+            && self.service.affinity_timeout.is_none()
+            && (all_nodes_agree || !node_facts.shares_vips)
     }
 
-    /// Those of some endpoints that serve what peers hand over: the ones on this node; none
-    /// where no peer does.
-    pub(super) fn handed<'b>(&self, chosen: &[&'b Located<'b>]) -> Vec<&'b Located<'b>> {
-        if self.service.elsewhere != Mode::Dsr || self.frontends.is_empty() {
+    /// Returns the endpoints in `active` that serve packets forwarded by peers with DSR, which are
+    /// the local ones. Returns none if the variant does not use DSR.
+    pub(super) fn dsr_target_endpoints<'b>(
+        &self,
+        active: &[&'b ResolvedEndpoint<'b>],
+    ) -> Vec<&'b ResolvedEndpoint<'b>> {
+        if self.service.remote_mode != Mode::Dsr || self.packet_frontends.is_empty() {
             return Vec::new();
         }
-        chosen.iter().filter(|it| it.is_here()).copied().collect()
+        active
+            .iter()
+            .filter(|endpoint| endpoint.is_local())
+            .copied()
+            .collect()
     }
 }
 
-// === impl Located ===
+// === impl ResolvedEndpoint ===
 
-impl Located<'_> {
-    /// Whether it is on this node.
-    pub(super) fn is_here(&self) -> bool {
-        self.reach == Reach::Local
+impl ResolvedEndpoint<'_> {
+    /// Whether the endpoint is on this node.
+    pub(super) fn is_local(&self) -> bool {
+        self.path == ForwardingPath::Local
     }
 
-    /// The mode of the backend that it is.
+    /// Returns the forwarding mode of the endpoint's backend.
     pub(super) fn mode(&self) -> Mode {
-        match self.reach {
-            Reach::Local => Mode::Local,
-            Reach::Nat => Mode::Nat,
-            Reach::Dsr(_) => Mode::Dsr,
+        match self.path {
+            ForwardingPath::Local => Mode::Local,
+            ForwardingPath::Nat => Mode::Nat,
+            ForwardingPath::Dsr(_) => Mode::Dsr,
         }
     }
 }
 
-fn reach(
+fn select_forwarding_path(
     service: &Service,
     addr: SocketAddr,
     endpoint: &Endpoint,
-    surroundings: &Surroundings,
-) -> Reach {
-    if is_here(addr, endpoint, surroundings) {
-        return Reach::Local;
+    node_facts: &NodeFacts,
+) -> ForwardingPath {
+    if is_on_this_node(addr, endpoint, node_facts) {
+        return ForwardingPath::Local;
     }
-    let wanted = service.elsewhere == Mode::Dsr;
-    let accepts =
-        |node: &&String| service.chosen.mode || !surroundings.without_bgp_dsr.contains(*node);
-    let node = endpoint.node.as_ref().filter(|_| wanted).filter(accepts);
+    let uses_dsr = service.remote_mode == Mode::Dsr;
+    let accepts_dsr =
+        |node: &&String| service.explicit.mode || !node_facts.peers_without_bgp_dsr.contains(*node);
+    let node = endpoint
+        .node
+        .as_ref()
+        .filter(|_| uses_dsr)
+        .filter(accepts_dsr);
     let peer = node.and_then(|node| {
-        let near = surroundings.peers.get(node);
-        let far = || {
-            let mut addresses = surroundings.tunnels.get(node)?.keys();
-            addresses.find(|it| it.is_ipv4() == addr.is_ipv4())
+        let on_link_address = node_facts.on_link_peers.get(node);
+        let tunnel_address = || {
+            let mut addresses = node_facts.tunnel_peers.get(node)?.keys();
+            addresses.find(|peer_ip| peer_ip.is_ipv4() == addr.is_ipv4())
         };
-        near.or_else(far)
+        on_link_address.or_else(tunnel_address)
     });
-    peer.map_or(Reach::Nat, |&via| Reach::Dsr(via))
+    peer.map_or(ForwardingPath::Nat, |&via| ForwardingPath::Dsr(via))
 }
 
-/// Whether an endpoint is on this node: what the source says of its node counts before
-/// what the routing table shows.
-pub fn is_here(addr: SocketAddr, endpoint: &Endpoint, surroundings: &Surroundings) -> bool {
+/// Whether an endpoint is on this node. The node name from the source takes precedence over the
+/// routing table.
+pub fn is_on_this_node(addr: SocketAddr, endpoint: &Endpoint, node_facts: &NodeFacts) -> bool {
     let ip = &addr.ip();
     match &endpoint.node {
-        Some(node) => *node == surroundings.node,
+        Some(node) => *node == node_facts.node_name,
         None => {
-            surroundings.host_addresses.contains(ip) || surroundings.local_endpoints.contains(ip)
+            node_facts.host_addresses.contains(ip) || node_facts.local_endpoint_ips.contains(ip)
         }
     }
 }

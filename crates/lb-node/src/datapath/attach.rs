@@ -1,55 +1,59 @@
-//! Links: programs on interfaces, pinned so that they outlive the agent.
+//! Attaches the BPF programs to interfaces. The links are pinned, so that they outlive the agent.
 
 use std::{collections::BTreeSet, fs, path::PathBuf};
 
 use aya::programs::{XdpMode, links::FdLink, xdp::XdpLink};
-use lb_model::causes;
+use lb_model::format_error_chain;
 use nix::errno::Errno;
 use serde::{Deserialize, Serialize};
 
 use super::{
     Datapath, DatapathError, Result,
-    load::{LINKS, TC_EGRESS, TC_INGRESS, XDP, xdp_program},
-    offload::is_of_pod,
-    pins::{device_is_gone, errno, pinned},
+    load::{LINKS_DIR, TC_EGRESS, TC_INGRESS, XDP, load_xdp_program},
+    offload::is_pod_link,
+    pins::{device_is_gone, find_errno, open_pinned_link},
     tc::TcKind,
     unpin,
 };
 
-/// Which kind of XDP the operator asks for.
+/// The XDP attach mode that the operator requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum AttachMode {
-    /// Native if the driver supports it and passes packets as they are on the wire, otherwise
-    /// generic.
+    /// Use native XDP if the driver supports it and delivers packets as they are on the wire;
+    /// otherwise use generic XDP.
     #[default]
     Auto,
-    /// In the driver of each network card; an error if it does not support XDP. Tunnels use generic XDP.
+    /// Run XDP in each network card's driver, and fail if a driver does not support it. Tunnels
+    /// still use generic XDP.
     Native,
-    /// After the driver, in the kernel's receive path: works on any interface, slower.
+    /// Run XDP in the kernel's receive path, after the driver. Works on any interface, but is
+    /// slower.
     Generic,
 }
 
-/// How the programs run on an interface.
+/// Describes how Naru's programs are attached to one interface.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attachment {
     /// The interface's name.
     pub interface: String,
-    /// Its index.
+    /// The interface's index.
     pub ifindex: u32,
     /// Whether XDP runs in the driver (`native`) or in the receive path (`generic`).
     pub native: bool,
-    /// How the classifiers are attached.
+    /// The mechanism by which the TC programs are attached: TCX or clsact.
     pub tc: TcKind,
-    /// Whether its packets have no link header (WireGuard, PPP): there is no XDP then.
+    /// Whether this is a layer 3 interface without link-layer headers (WireGuard, PPP). Such
+    /// interfaces get no XDP program.
     #[serde(default)]
-    pub ip: bool,
+    #[serde(rename = "ip")]
+    pub is_l3: bool,
 }
 
 impl Attachment {
-    /// Which XDP there is: `native`, `generic` or `no`.
-    pub fn xdp(&self) -> &'static str {
-        match (self.ip, self.native) {
+    /// Returns the XDP mode for display: `native`, `generic` or `no`.
+    pub fn xdp_mode_name(&self) -> &'static str {
+        match (self.is_l3, self.native) {
             (true, _) => "no",
             (false, true) => "native",
             (false, false) => "generic",
@@ -58,9 +62,9 @@ impl Attachment {
 }
 
 impl Datapath {
-    /// Attaches the programs to an interface, or replaces those of an earlier agent
-    /// there without losing a packet. The reverse path comes first. `mode` is none where packets have
-    /// no link header.
+    /// Attaches the programs to an interface, or replaces those of a previous agent without losing
+    /// a packet. The program for replies is attached first. `mode` is `None` for a layer 3
+    /// interface, which gets no XDP program.
     pub fn attach(
         &mut self,
         interface: &str,
@@ -68,14 +72,14 @@ impl Datapath {
         mode: Option<AttachMode>,
     ) -> Result<Attachment> {
         if let Some(mode) = mode {
-            // Before anything is replaced: an earlier agent's programs and these run side by side for
-            // as short as can be.
-            xdp_program(&mut self.ebpf, mode != AttachMode::Generic)?;
+            // Load the XDP program before replacing anything, so that old and new programs run side
+            // by side as briefly as possible.
+            load_xdp_program(&mut self.ebpf, mode != AttachMode::Generic)?;
         }
-        let ip = mode.is_none();
-        let tc = self.attach_classifiers(interface, ifindex, ip)?;
-        // TC egress tracks the stack's connections from here on.
-        self.adopt_host_flows(&self.held());
+        let is_l3 = mode.is_none();
+        let tc = self.attach_classifiers(interface, ifindex, is_l3)?;
+        // From now on TC egress tracks the host's new connections; adopt the existing ones.
+        self.adopt_host_flows(&self.baseline_image());
         let native = match mode {
             Some(mode) => self.attach_xdp(interface, ifindex, mode)?,
             None => false,
@@ -85,45 +89,46 @@ impl Datapath {
             ifindex,
             native,
             tc,
-            ip,
+            is_l3,
         })
     }
 
-    /// Whether all links of an attachment are still pinned.
+    /// Returns whether all links of `attachment` are still pinned.
     pub fn is_attached(&self, attachment: &Attachment) -> bool {
         let index = attachment.ifindex;
-        let tc = |name| self.tc_pin(name, index, attachment.tc).exists();
-        let xdp = || attachment.ip || self.xdp_pin(index, attachment.native).exists();
+        let tc = |name| self.tc_pin_path(name, index, attachment.tc).exists();
+        let xdp = || attachment.is_l3 || self.xdp_pin_path(index, attachment.native).exists();
         tc(TC_EGRESS) && tc(TC_INGRESS) && xdp()
     }
 
-    /// Takes the programs off every interface whose index is not in `keep`, and removes
-    /// the pins of interfaces that are gone. Gives the indices.
-    pub fn detach_others(&mut self, keep: &BTreeSet<u32>) -> Result<BTreeSet<u32>> {
-        self.detach_where(|kind, index| !is_of_pod(kind) && !keep.contains(&index))
+    /// Detaches the programs from every interface whose index is not in `keep`, including
+    /// interfaces that no longer exist. Pod veths are not affected. Returns the indices of the
+    /// detached interfaces.
+    pub fn detach_interfaces_except(&mut self, keep: &BTreeSet<u32>) -> Result<BTreeSet<u32>> {
+        self.detach_matching_links(|kind, index| !is_pod_link(kind) && !keep.contains(&index))
     }
 
     /// Removes generic XDP from an interface and leaves its TC programs. Returns whether it was attached.
     pub fn detach_generic_xdp(&mut self, ifindex: u32) -> Result<bool> {
-        let pin = self.xdp_pin(ifindex, false);
+        let pin = self.xdp_pin_path(ifindex, false);
         let was_attached = pin.exists();
-        unpin::link(&pin)?;
+        unpin::detach_and_remove(&pin)?;
         Ok(was_attached)
     }
 
-    /// Returns the indices of the interfaces that have pinned programs, pods' veths aside.
+    /// Returns the indices of the interfaces that have pinned programs, excluding pod veths.
     pub fn attached_interfaces(&self) -> Result<BTreeSet<u32>> {
         let pins = self.interface_pins()?.into_iter();
-        let pins = pins.filter(|(kind, ..)| !is_of_pod(kind));
+        let pins = pins.filter(|(kind, ..)| !is_pod_link(kind));
         Ok(pins.map(|(_, index, _)| index).collect())
     }
 
     /// Lists the kind, interface index and path of every link that is pinned for an interface.
     fn interface_pins(&self) -> Result<Vec<(String, u32, PathBuf)>> {
-        let dir = self.options.pin_dir.join(LINKS);
+        let dir = self.options.pin_dir.join(LINKS_DIR);
         let mut pins = Vec::new();
-        for entry in fs::read_dir(&dir).map_err(DatapathError::file(&dir))? {
-            let path = entry.map_err(DatapathError::file(&dir))?.path();
+        for entry in fs::read_dir(&dir).map_err(DatapathError::from_io_error(&dir))? {
+            let path = entry.map_err(DatapathError::from_io_error(&dir))?.path();
             if let Some(name) = path.file_name().and_then(|name| name.to_str())
                 && let Some((kind, index)) = name.split_once('@')
                 && let Ok(index) = index.parse()
@@ -134,43 +139,49 @@ impl Datapath {
         Ok(pins)
     }
 
-    /// Takes programs away by the kind and the interface of their pins; gives the interfaces.
-    pub(super) fn detach_where(&self, goes: impl Fn(&str, u32) -> bool) -> Result<BTreeSet<u32>> {
+    /// Detaches every pinned link for which `should_detach(kind, ifindex)` is true. Returns the
+    /// indices of the affected interfaces.
+    pub(super) fn detach_matching_links(
+        &self,
+        should_detach: impl Fn(&str, u32) -> bool,
+    ) -> Result<BTreeSet<u32>> {
         let mut detached = BTreeSet::new();
         for (kind, index, path) in self.interface_pins()? {
-            if goes(&kind, index) {
-                unpin::link(&path)?;
+            if should_detach(&kind, index) {
+                unpin::detach_and_remove(&path)?;
                 detached.insert(index);
             }
         }
         Ok(detached)
     }
 
-    /// Links are pinned by interface index: a name may be given to another device.
-    pub(super) fn pin(&self, kind: &str, ifindex: u32) -> PathBuf {
+    /// Returns the pin path of an interface's link. The path contains the ifindex, because an
+    /// interface name can be reassigned to another device.
+    pub(super) fn link_pin_path(&self, kind: &str, ifindex: u32) -> PathBuf {
         self.options
             .pin_dir
-            .join(LINKS)
+            .join(LINKS_DIR)
             .join(format!("{kind}@{ifindex}"))
     }
 
-    /// Attaches XDP; true where it runs natively.
+    /// Attaches the XDP program. Returns true if it runs in native mode and false for generic mode.
     fn attach_xdp(&mut self, interface: &str, ifindex: u32, mode: AttachMode) -> Result<bool> {
-        let wanted: &[bool] = match mode {
+        let native_choices: &[bool] = match mode {
             AttachMode::Auto => &[true, false],
             AttachMode::Native => &[true],
             AttachMode::Generic => &[false],
         };
-        // An earlier agent's link cannot change its kind: go on with it where it will do.
+        // A previous agent's link cannot switch between native and generic mode. Reuse it if its
+        // mode is acceptable, and remove it otherwise.
         for native in [true, false] {
-            if !wanted.contains(&native) {
-                unpin::link(&self.xdp_pin(ifindex, native))?;
-            } else if self.take_over_xdp(interface, ifindex, native)? {
+            if !native_choices.contains(&native) {
+                unpin::detach_and_remove(&self.xdp_pin_path(ifindex, native))?;
+            } else if self.reuse_xdp_link(interface, ifindex, native)? {
                 return Ok(native);
             }
         }
-        for &native in wanted {
-            match self.new_xdp_link(interface, ifindex, native) {
+        for &native in native_choices {
+            match self.create_xdp_link(interface, ifindex, native) {
                 Err(DatapathError::NoNativeXdp { reason, .. })
                     if mode == AttachMode::Auto && native =>
                 {
@@ -181,69 +192,77 @@ impl Datapath {
                 attached => return attached.map(|()| native),
             }
         }
-        unreachable!("every list of wanted kinds ends in a return")
+        unreachable!("the last XDP mode to try always returns")
     }
 
-    fn xdp_pin(&self, ifindex: u32, native: bool) -> PathBuf {
+    fn xdp_pin_path(&self, ifindex: u32, native: bool) -> PathBuf {
         let kind = if native { "xdp-native" } else { "xdp-generic" };
-        self.pin(kind, ifindex)
+        self.link_pin_path(kind, ifindex)
     }
 
-    /// Puts this program under an earlier agent's link, if there is a live one.
-    fn take_over_xdp(&mut self, interface: &str, ifindex: u32, native: bool) -> Result<bool> {
-        let pin = self.xdp_pin(ifindex, native);
-        let failed = |reason| refused(interface, reason);
-        let Some(old) = pinned(&pin).map_err(causes).map_err(failed)? else {
+    /// Replaces the program behind a previous agent's XDP link. Returns false if there is no such
+    /// link or its device is gone.
+    fn reuse_xdp_link(&mut self, interface: &str, ifindex: u32, native: bool) -> Result<bool> {
+        let pin = self.xdp_pin_path(ifindex, native);
+        let failed = |reason| xdp_attach_error(interface, reason);
+        let Some(old) = open_pinned_link(&pin)
+            .map_err(format_error_chain)
+            .map_err(failed)?
+        else {
             return Ok(false);
         };
         let link = XdpLink::try_from(FdLink::from(old));
-        let link = link.map_err(causes).map_err(failed)?;
-        let xdp = xdp_program(&mut self.ebpf, native)?;
+        let link = link.map_err(format_error_chain).map_err(failed)?;
+        let xdp = load_xdp_program(&mut self.ebpf, native)?;
         match xdp.attach_to_link(link) {
             Ok(_) => Ok(true),
             Err(error) if device_is_gone(&error) => {
-                fs::remove_file(&pin).map_err(DatapathError::file(&pin))?;
+                fs::remove_file(&pin).map_err(DatapathError::from_io_error(&pin))?;
                 Ok(false)
             }
-            Err(error) => Err(failed(causes(error))),
+            Err(error) => Err(failed(format_error_chain(error))),
         }
     }
 
-    fn new_xdp_link(&mut self, interface: &str, ifindex: u32, native: bool) -> Result<()> {
-        let failed = |reason| refused(interface, reason);
+    fn create_xdp_link(&mut self, interface: &str, ifindex: u32, native: bool) -> Result<()> {
+        let failed = |reason| xdp_attach_error(interface, reason);
         let unsupported = |reason| DatapathError::NoNativeXdp {
             interface: interface.to_owned(),
             reason,
         };
-        let pin = self.xdp_pin(ifindex, native);
-        let xdp = xdp_program(&mut self.ebpf, native)?;
+        let pin = self.xdp_pin_path(ifindex, native);
+        let xdp = load_xdp_program(&mut self.ebpf, native)?;
         let mode = if native {
             XdpMode::Driver
         } else {
             XdpMode::Skb
         };
         let id = xdp.attach_to_if_index(ifindex, mode);
-        let id = id.map_err(|error| match errno(&error) {
-            Some(Errno::EBUSY | Errno::EEXIST) => DatapathError::Occupied {
+        let id = id.map_err(|error| match find_errno(&error) {
+            Some(Errno::EBUSY | Errno::EEXIST) => DatapathError::XdpAlreadyAttached {
                 interface: interface.to_owned(),
             },
-            // Drivers have many words for what they cannot do: EINVAL, ERANGE, ENOSPC, ENOMEM where
-            // queues run out. Who may not, or whose interface has gone, does no better without them.
-            Some(Errno::EPERM | Errno::EACCES | Errno::ENODEV) => failed(causes(error)),
-            _ if native => unsupported(causes(error)),
-            _ => failed(causes(error)),
+            // Drivers report missing support with many errnos: EINVAL, ERANGE, ENOSPC, or ENOMEM
+            // when they run out of queues. Only a permission error or a missing interface would
+            // also fail in generic mode.
+            Some(Errno::EPERM | Errno::EACCES | Errno::ENODEV) => failed(format_error_chain(error)),
+            _ if native => unsupported(format_error_chain(error)),
+            _ => failed(format_error_chain(error)),
         })?;
-        let link = xdp.take_link(id).map_err(causes).map_err(failed)?;
-        // aya falls back to netlink where links are refused; such an attachment cannot
-        // be pinned and would end with the agent. Dropping it detaches.
+        let link = xdp
+            .take_link(id)
+            .map_err(format_error_chain)
+            .map_err(failed)?;
+        // aya falls back to netlink if the kernel rejects a link. A netlink attachment cannot be
+        // pinned and would end with the agent, so it is dropped, which detaches it.
         let link = FdLink::try_from(link)
             .map_err(|_| unsupported("the kernel refuses an XDP link".into()))?;
-        link.pin(&pin).map_err(causes).map_err(failed)?;
+        link.pin(&pin).map_err(format_error_chain).map_err(failed)?;
         Ok(())
     }
 }
 
-fn refused(interface: &str, reason: String) -> DatapathError {
+fn xdp_attach_error(interface: &str, reason: String) -> DatapathError {
     DatapathError::Attach {
         interface: interface.to_owned(),
         program: XDP,

@@ -1,134 +1,150 @@
-//! What spares packets a lookup: addresses that concern nobody here, frontends and
-//! interfaces by short keys, and next hops while the network stays as it is.
+//! Maintains the filters and caches that save the fast path a map lookup: the address and reply
+//! filters, and the caches of frontends, devices, SNAT addresses and next hops.
 
 use imbl::OrdMap;
 use lb_common::{
-    Addr, AddressUse, Device, Frontend, Hook, Near, NearFrontend, filter, flow,
-    frontend_cache::Place, reply_filter,
+    Addr, AddressRoles, CachedDevice, CachedFrontend, Device, Frontend, Hook, filter, flow,
+    frontend_cache::FrontendCacheKey, reply_filter,
 };
 
 use super::{
     Datapath, Result,
-    diff::{Change, differing},
+    diff::{ImageChange, changed_entries},
     maps_dir,
-    mmap_array::Words,
+    mmap_array::MmapArray,
 };
 use crate::compile::image::MapImage;
 
 impl Datapath {
-    /// Lets packets of these addresses through to the lookups, beside those that are let through
-    /// already: before anything is known of them.
-    pub(super) fn open_filter(&mut self, Change { before, image }: &Change<'_>) {
+    /// Sets the address filter's bits for new and changed addresses, without clearing any. Call it
+    /// before the addresses are written to the other maps.
+    pub(super) fn add_to_address_filter(
+        &mut self,
+        ImageChange { before, image }: &ImageChange<'_>,
+    ) {
         // The first interface without native XDP needs the addresses of all local backends at TC.
-        let all_anew = tc_is_first(image.devices.values()) && !tc_is_first(before.devices.values());
-        let addresses = match all_anew {
-            true => differing(&OrdMap::new(), &image.addresses),
-            false => differing(&before.addresses, &image.addresses),
+        let needs_all_addresses = any_device_lacks_native_xdp(image.devices.values())
+            && !any_device_lacks_native_xdp(before.devices.values());
+        let addresses = match needs_all_addresses {
+            true => changed_entries(&OrdMap::new(), &image.addresses),
+            false => changed_entries(&before.addresses, &image.addresses),
         };
-        let primaries = differing(&before.primaries, &image.primaries);
+        let rev_nat_entries = changed_entries(&before.stateless_rev_nat, &image.stateless_rev_nat);
         let uses = addresses.iter().map(|(addr, usage)| (addr, *usage));
-        let backends = primaries.iter().map(|(backend, _)| backend);
-        for (index, bit) in places(uses, backends, tc_is_first(image.devices.values())) {
-            let word = self.maps.filter.get(index);
-            self.maps.filter.set(index, word | bit);
+        let backends = rev_nat_entries.iter().map(|(backend, _)| backend);
+        for (index, bit) in address_filter_bits(
+            uses,
+            backends,
+            any_device_lacks_native_xdp(image.devices.values()),
+        ) {
+            let word = self.maps.address_filter.get(index);
+            self.maps.address_filter.set(index, word | bit);
         }
-        // What goes is let through for a moment more, and looked up in vain.
-        self.live.filter_is_wide = true;
+        // Bits of removed addresses stay set for a moment, which only costs a needless lookup.
+        self.live.filter_has_stale_bits = true;
     }
 
-    /// Lets those through alone of which anything is known.
-    pub(super) fn close_filter(&mut self) {
-        if !std::mem::take(&mut self.live.filter_is_wide) {
+    /// Rebuilds the address filter from the current addresses, if it may contain bits of removed
+    /// ones.
+    pub(super) fn prune_address_filter(&mut self) {
+        if !std::mem::take(&mut self.live.filter_has_stale_bits) {
             return;
         }
         let mut words = vec![0; filter::LEN];
-        let uses = self.maps.addresses.live.iter();
+        let uses = self.maps.addresses.entries.iter();
         let uses = uses.map(|(addr, usage)| (addr, *usage));
-        let backends = self.maps.primaries.live.keys();
-        let devices = self.maps.devices.live.values();
-        for (index, bit) in places(uses, backends, tc_is_first(devices)) {
+        let backends = self.maps.stateless_rev_nat.entries.keys();
+        let devices = self.maps.devices.entries.values();
+        for (index, bit) in
+            address_filter_bits(uses, backends, any_device_lacks_native_xdp(devices))
+        {
             words[index] |= bit;
         }
-        self.maps.filter.fill(&words);
+        self.maps.address_filter.copy_from_slice(&words);
     }
 
-    /// Has the frontends that are known found by their short keys; where an `image` is to follow,
-    /// only those that it has the same of.
-    pub(super) fn set_near_frontends(&mut self, image: Option<&MapImage>) {
-        let mut near = vec![NearFrontend::default().0; NearFrontend::LEN];
-        for (frontend, &entry) in &self.maps.frontends.live {
-            if image.is_none_or(|it| it.frontends.get(frontend) == Some(&entry)) {
-                let place = Place::new(frontend);
-                let mut shared = NearFrontend(near[place.index as usize]);
-                shared.add(&place, entry);
-                near[place.index as usize] = shared.0;
+    /// Rebuilds the frontend cache from the current frontends. If `image` is about to be applied,
+    /// caches only the frontends that it leaves unchanged.
+    pub(super) fn rebuild_frontend_cache(&mut self, image: Option<&MapImage>) {
+        let mut cache = vec![CachedFrontend::default().0; CachedFrontend::LEN];
+        for (frontend, &entry) in &self.maps.frontends.entries {
+            if image.is_none_or(|image| image.frontends.get(frontend) == Some(&entry)) {
+                let cache_key = FrontendCacheKey::new(frontend);
+                let mut cached = CachedFrontend(cache[cache_key.index as usize]);
+                cached.insert(&cache_key, entry);
+                cache[cache_key.index as usize] = cached.0;
             }
         }
-        // In whichever order: nobody takes the entry of one for that of another's key, see
-        // `near::Place`.
-        self.maps.near_frontends.fill(near.as_flattened());
+        // The write order does not matter, because the fingerprint prevents a reader from pairing
+        // one frontend's key with another's value. See `FrontendCacheKey`.
+        self.maps
+            .frontend_cache
+            .copy_from_slice(cache.as_flattened());
     }
 
-    /// Says of the interfaces that are known what most frames ask.
-    pub(super) fn set_near(&mut self) {
-        let mut words = [0; Near::LEN];
-        for (&ifindex, device) in &self.maps.devices.live {
-            words[ifindex as usize % Near::LEN] = Near::new(ifindex, device).0;
+    /// Rebuilds the fast path's device cache from the current devices.
+    pub(super) fn rebuild_device_cache(&mut self) {
+        let mut words = [0; CachedDevice::LEN];
+        for (&ifindex, device) in &self.maps.devices.entries {
+            words[ifindex as usize % CachedDevice::LEN] = CachedDevice::new(ifindex, device).0;
         }
-        self.maps.near.fill(&words);
+        self.maps.device_cache.copy_from_slice(&words);
     }
 
-    /// Has the addresses that `nat` flows will come from found by flows' cells, as far as no other
-    /// one stands in their place: that one may have flows yet.
-    pub(super) fn set_near_sources(&self, image: &MapImage) {
+    /// Adds the SNAT addresses of `image` to the cache that flow entries refer to by index. An
+    /// occupied cache entry is never overwritten, because existing flows may still use it.
+    pub(super) fn cache_snat_addresses(&self, image: &MapImage) {
         let devices = image.devices.values();
-        for source in devices.flat_map(|it| [it.snat_v4, it.snat_v6]) {
-            let place = 2 * usize::from(flow::source(&source.addr));
+        for source in devices.flat_map(|device| [device.snat_v4, device.snat_v6]) {
+            let offset = 2 * usize::from(flow::snat_addr_index(&source.addr));
             let [a, b, c, d] = source.addr.words().map(u64::from);
             let words = [a | b << 32, c | d << 32];
-            let free = (0..2).all(|word| self.maps.near_sources.get(place + word) == 0);
+            let free = (0..2).all(|word| self.maps.snat_addr_cache.get(offset + word) == 0);
             for (word, &value) in words.iter().enumerate().filter(|_| free) {
-                self.maps.near_sources.set(place + word, value);
+                self.maps.snat_addr_cache.set(offset + word, value);
             }
         }
     }
 
-    /// Has records of all replies looked for until the next sweep: an earlier agent may have
-    /// hashed them by another seed.
-    pub(super) fn doubt_replies(&self) -> Result<()> {
-        let words = Words::open(&maps_dir(&self.options.pin_dir), "EXCEPTIONS")?;
-        let noted = [reply_filter::noted(0); size_of::<u64>()];
-        let noted = u64::from_ne_bytes(noted);
-        words.fill(&vec![noted; reply_filter::LEN / size_of::<u64>()]);
+    /// Sets every byte of the reply filter, so that all replies are looked up until the next sweep.
+    /// This is needed at startup, because the previous agent may have used a different hash seed.
+    pub(super) fn saturate_reply_filter(&self) -> Result<()> {
+        let words = MmapArray::open_pinned(&maps_dir(&self.options.pin_dir), "EXCEPTIONS")?;
+        let stamps = [reply_filter::epoch_stamp(0); size_of::<u64>()];
+        let stamps = u64::from_ne_bytes(stamps);
+        words.copy_from_slice(&vec![stamps; reply_filter::LEN / size_of::<u64>()]);
         Ok(())
     }
 
-    /// Has next hops looked up anew: routes, neighbours or interfaces may be others now.
-    pub fn forget_hops(&mut self) {
-        let epoch = &self.maps.epoch;
+    /// Invalidates the next-hop caches. Call it when routes, neighbours or interfaces may have
+    /// changed.
+    pub fn invalidate_next_hops(&mut self) {
+        let epoch = &self.maps.next_hop_epoch;
         epoch.set(0, epoch.get(0).wrapping_add(1));
     }
 }
 
-/// Whether TC ingress of some interface sees first what clients send to backends themselves.
-fn tc_is_first<'a>(mut devices: impl Iterator<Item = &'a Device>) -> bool {
-    devices.any(|it| it.xdp_redirect == 0)
+/// Returns whether any interface lacks native XDP. On such an interface, TC ingress must handle
+/// packets sent to a backend's own address.
+fn any_device_lacks_native_xdp<'a>(mut devices: impl Iterator<Item = &'a Device>) -> bool {
+    devices.any(|device| device.xdp_redirect == 0)
 }
 
-/// Where packets are let through that concern these addresses, and these backends' replies.
-fn places<'a>(
-    addresses: impl Iterator<Item = (&'a Addr, AddressUse)>,
-    primaries: impl Iterator<Item = &'a Frontend>,
-    tc_is_first: bool,
+/// Returns the address filter bits, as word index and mask, that admit packets to `addresses` and
+/// replies from the backends in `rev_nat_entries`.
+fn address_filter_bits<'a>(
+    addresses: impl Iterator<Item = (&'a Addr, AddressRoles)>,
+    rev_nat_entries: impl Iterator<Item = &'a Frontend>,
+    lacks_native_xdp: bool,
 ) -> impl Iterator<Item = (usize, u64)> {
-    let coming = addresses.flat_map(move |(addr, usage)| {
-        let client = tc_is_first || usage != AddressUse::LOCAL_BACKEND;
-        let client = client.then_some((Hook::TcIngress, addr));
-        [Some((Hook::Xdp, addr)), client]
+    let inbound = addresses.flat_map(move |(addr, usage)| {
+        let needs_tc_ingress = lacks_native_xdp || usage != AddressRoles::LOCAL_BACKEND;
+        let tc_ingress = needs_tc_ingress.then_some((Hook::TcIngress, addr));
+        [Some((Hook::Xdp, addr)), tc_ingress]
     });
-    let going = primaries.map(|it| Some((Hook::TcEgress, &it.addr)));
-    coming.chain(going).flatten().map(|(hook, addr)| {
-        let (index, bit) = filter::place(hook, addr);
+    let outbound = rev_nat_entries.map(|backend| Some((Hook::TcEgress, &backend.addr)));
+    inbound.chain(outbound).flatten().map(|(hook, addr)| {
+        let (index, bit) = filter::bit_position(hook, addr);
         (index as usize, bit)
     })
 }

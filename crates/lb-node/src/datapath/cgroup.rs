@@ -1,4 +1,5 @@
-//! Finds the cgroup2 hierarchy, and the programs that others have attached to it.
+//! Locates the cgroup2 hierarchy and inspects the BPF programs that other software has attached to
+//! it.
 
 use std::{
     fs::{self, File},
@@ -15,9 +16,8 @@ use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
 
 use super::unpin;
 
-/// Returns the cgroup2 directory that `path` stands for. On a hybrid host `/sys/fs/cgroup` is a
-/// tmpfs with cgroup2 mounted directly below it, usually at `unified`. Any other path is returned
-/// unchanged.
+/// Resolves `path` to a cgroup2 directory. On a hybrid host `/sys/fs/cgroup` is a tmpfs with
+/// cgroup2 mounted directly below it, usually at `unified`. Any other path is returned unchanged.
 pub fn find_cgroup2(path: &Path) -> PathBuf {
     let is_cgroup2 =
         |dir: &Path| statfs(dir).is_ok_and(|stat| stat.filesystem_type() == CGROUP2_SUPER_MAGIC);
@@ -30,7 +30,8 @@ pub fn find_cgroup2(path: &Path) -> PathBuf {
     found.unwrap_or_else(|| path.to_owned())
 }
 
-/// Lists the programs that run when a process of a cgroup calls `connect` on an IPv4 socket.
+/// A cached list of the BPF programs that run when a process in a cgroup calls `connect` on an IPv4
+/// socket.
 #[derive(Debug)]
 pub struct ConnectPrograms {
     cgroup: PathBuf,
@@ -39,7 +40,7 @@ pub struct ConnectPrograms {
 }
 
 impl ConnectPrograms {
-    /// Creates the list for a cgroup2 directory.
+    /// Creates an empty list for the cgroup2 directory `cgroup`. It is filled on first use.
     pub fn new(cgroup: PathBuf) -> Self {
         Self {
             cgroup,
@@ -48,12 +49,13 @@ impl ConnectPrograms {
         }
     }
 
-    /// Returns the programs' current names, which the kernel cuts to 15 bytes. Names are looked up
-    /// only after a change, because that walks all programs of the host.
-    pub fn names(&mut self) -> io::Result<&[String]> {
+    /// Returns the names of the currently attached programs, which the kernel truncates to 15
+    /// bytes. Names are looked up only when the program ids change, because the lookup walks all
+    /// programs on the host.
+    pub fn program_names(&mut self) -> io::Result<&[String]> {
         let ids = unpin::query_connect4(&File::open(&self.cgroup)?, true)?;
         if ids != self.ids {
-            let programs = describe(&ids).into_iter();
+            let programs = find_programs_by_id(&ids).into_iter();
             let names = programs.filter_map(|program| program.name_as_str().map(str::to_owned));
             self.names = names.collect();
             self.ids = ids;
@@ -62,8 +64,8 @@ impl ConnectPrograms {
     }
 }
 
-/// Looks programs up by id. Finds none without `CAP_SYS_ADMIN`.
-pub(super) fn describe(ids: &[u32]) -> Vec<ProgramInfo> {
+/// Looks up loaded BPF programs by id. Returns nothing without `CAP_SYS_ADMIN`.
+pub(super) fn find_programs_by_id(ids: &[u32]) -> Vec<ProgramInfo> {
     if ids.is_empty() {
         return Vec::new();
     }

@@ -1,4 +1,5 @@
-//! What the program answers for on the LAN, and for how long.
+//! Controls the in-kernel ARP and NDP responder: the addresses it answers for and its deadline.
+//! Also sets the previous owners of VIPs.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -6,59 +7,61 @@ use std::{
     time::Duration,
 };
 
-use lb_common::{Addr, Claim, ClaimCount};
+use lb_common::{Addr, ArpNdpCounters, Claim};
 use nix::time::{ClockId, clock_gettime};
 
 use super::{
     Datapath, DatapathError, Result,
-    diff::{absent, differing},
+    diff::{changed_entries, removed_keys},
     load::Maps,
     maps_dir,
-    mmap_array::Words,
+    mmap_array::MmapArray,
 };
 use crate::announce::{ClaimCounts, Claims};
 
-/// Until when the program answers for what is claimed. It may be moved to a thread of its
-/// own, and several may exist: the last one that is told something has its way.
-pub struct Lease {
-    words: Words,
+/// Handle to the deadline until which the BPF program answers ARP and NDP for claimed addresses. It
+/// can be moved to another thread. If several handles exist, the most recent write wins.
+pub struct ArpDeadline {
+    map: MmapArray,
 }
 
-/// The claims in map `CLAIMS`.
-pub(super) fn read(maps: &Maps) -> Result<BTreeSet<Claim>> {
+/// Reads the claimed (address, interface) pairs from the `CLAIMS` map.
+pub(super) fn read_claims(maps: &Maps) -> Result<BTreeSet<Claim>> {
     let keys = maps.claims.map.keys();
-    keys.map(|key| maps.claims.told(key)).collect()
+    keys.map(|key| maps.claims.with_map_context(key)).collect()
 }
 
 // === impl Datapath ===
 
 impl Datapath {
-    /// Has the program answer for these addresses on these interfaces, and for no others,
-    /// while a [`Lease`] holds. What is released is not answered any more when this returns;
-    /// what stays keeps its counts.
+    /// Makes the BPF program answer ARP and NDP for exactly these addresses and interfaces, until
+    /// the [`ArpDeadline`] passes. Removed claims are no longer answered once this returns.
+    /// Unchanged claims keep their counters.
     ///
     /// # Errors
-    /// Where the map takes no more; what it holds then, [`Self::claims`] tells.
+    ///
+    /// Fails if the map is full. [`Self::claims`] then returns the claims that are in effect.
     pub fn set_claims(&mut self, claims: &Claims) -> Result<()> {
-        let wanted = claims.iter().flat_map(|(&ip, interfaces)| {
+        let desired = claims.iter().flat_map(|(&ip, interfaces)| {
             let addr = ip.into();
             let interfaces = interfaces.iter();
             interfaces.map(move |&ifindex| Claim { addr, ifindex })
         });
-        let wanted: BTreeSet<Claim> = wanted.collect();
+        let desired: BTreeSet<Claim> = desired.collect();
         let before = self.live.claims.clone();
-        for claim in before.difference(&wanted) {
+        for claim in before.difference(&desired) {
             self.maps.claims.remove(claim)?;
             self.live.claims.remove(claim);
         }
-        for &claim in wanted.difference(&before) {
-            self.maps.claims.insert(claim, ClaimCount::default())?;
+        for &claim in desired.difference(&before) {
+            self.maps.claims.insert(claim, ArpNdpCounters::default())?;
             self.live.claims.insert(claim);
         }
         Ok(())
     }
 
-    /// What the program answers for while a [`Lease`] holds.
+    /// Returns the addresses and interfaces for which the BPF program answers ARP and NDP until the
+    /// [`ArpDeadline`] passes.
     pub fn claims(&self) -> Claims {
         let mut claims = Claims::new();
         for claim in &self.live.claims {
@@ -68,96 +71,116 @@ impl Datapath {
         claims
     }
 
-    /// Questions and answers for every claim since it was made.
+    /// Returns the numbers of ARP or NDP requests and responses for each claim since it was added.
     ///
     /// # Errors
-    /// Where the map cannot be read.
+    ///
+    /// Fails if the map cannot be read.
     pub fn claim_counts(&self) -> Result<ClaimCounts> {
         let mut counts = BTreeMap::new();
         for claim in &self.live.claims {
-            let count = self.maps.claims.told(self.maps.claims.map.get(claim, 0))?;
+            let count = self
+                .maps
+                .claims
+                .with_map_context(self.maps.claims.map.get(claim, 0))?;
             counts.insert((claim.addr.to_ip(), claim.ifindex), count);
         }
         Ok(counts)
     }
 
-    /// Has the program give connections that it does not know back to the node that had the
-    /// VIP before: VIP → that node's own address on a LAN of this one. `gained` are those that
-    /// come here now: until the drain window has passed, connections without a record began at
-    /// that node, if it is known.
+    /// Sets each VIP's previous owner, to which the BPF program forwards packets of unknown
+    /// connections.
+    ///
+    /// `previous_owners` maps a VIP to the previous owner's address on a LAN shared with this node.
+    /// `gained` lists the VIPs that are moving to this node now. Until the drain window ends, their
+    /// connections without a flow entry are assumed to have started on the previous owner, if one
+    /// is known.
     ///
     /// # Errors
-    /// Where the map takes no more; what it holds then, [`Self::formers`] tells.
-    pub fn set_formers(
+    ///
+    /// Fails if the map is full. [`Self::previous_owners`] then returns the entries that are in
+    /// effect.
+    pub fn set_previous_owners(
         &mut self,
-        formers: &BTreeMap<IpAddr, IpAddr>,
+        previous_owners: &BTreeMap<IpAddr, IpAddr>,
         gained: &BTreeSet<IpAddr>,
     ) -> Result<()> {
-        let (known, unknown): (BTreeSet<_>, BTreeSet<_>) =
-            gained.iter().partition(|ip| formers.contains_key(ip));
+        let (known, unknown): (BTreeSet<_>, BTreeSet<_>) = gained
+            .iter()
+            .partition(|ip| previous_owners.contains_key(ip));
         let addrs = |ips: BTreeSet<IpAddr>| ips.into_iter().map(Addr::from).collect();
-        self.take_over(&addrs(known));
-        self.look_up(&addrs(unknown));
-        let formers = formers.iter();
-        let wanted = formers.map(|(&vip, &node)| (Addr::from(vip), Addr::from(node)));
-        let before = self.maps.formers.live.clone();
-        // Those that go make room.
-        let wanted = wanted.collect();
-        self.maps.formers.remove(absent(&before, &wanted))?;
-        self.maps.formers.put(differing(&before, &wanted))?;
+        self.start_takeover_window(&addrs(known));
+        self.require_flow_lookups(&addrs(unknown));
+        let previous_owners = previous_owners.iter();
+        let desired = previous_owners.map(|(&vip, &node)| (Addr::from(vip), Addr::from(node)));
+        let before = self.maps.previous_owners.entries.clone();
+        // Remove old entries first, to free space in the map.
+        let desired = desired.collect();
+        self.maps
+            .previous_owners
+            .remove_keys(removed_keys(&before, &desired))?;
+        self.maps
+            .previous_owners
+            .insert_changed(changed_entries(&before, &desired))?;
         Ok(())
     }
 
-    /// Where connections that the program does not know are given back.
-    pub fn formers(&self) -> BTreeMap<IpAddr, IpAddr> {
-        let formers = self.maps.formers.live.iter();
-        formers
+    /// Returns each VIP's previous owner node, to which packets of unknown connections are
+    /// forwarded.
+    pub fn previous_owners(&self) -> BTreeMap<IpAddr, IpAddr> {
+        let previous_owners = self.maps.previous_owners.entries.iter();
+        previous_owners
             .map(|(vip, node)| (vip.to_ip(), node.to_ip()))
             .collect()
     }
 
-    /// The lease on all that is claimed.
+    /// Opens a handle to the deadline until which ARP and NDP are answered for all claimed
+    /// addresses.
     ///
     /// # Errors
-    /// Where the pinned map cannot be opened or mapped into memory.
-    pub fn lease(&self) -> Result<Lease> {
-        let words = Words::open(&maps_dir(&self.options.pin_dir), "LEASE")?;
-        Ok(Lease { words })
+    ///
+    /// Fails if the pinned map cannot be opened or mapped into memory.
+    pub fn open_arp_deadline(&self) -> Result<ArpDeadline> {
+        let map = MmapArray::open_pinned(&maps_dir(&self.options.pin_dir), "LEASE")?;
+        Ok(ArpDeadline { map })
     }
 }
 
-// === impl Lease ===
+// === impl ArpDeadline ===
 
-impl Lease {
-    /// Answering goes on for this long from now, whatever was said before, and over the
-    /// process's end: time that the machine sleeps counts.
+impl ArpDeadline {
+    /// Sets the deadline to `duration` from now, replacing any earlier value. The deadline stays in
+    /// effect after the process exits, and time spent in suspend counts towards it.
     ///
     /// # Errors
-    /// Where the kernel does not tell the time.
-    pub fn renew(&self, time: Duration) -> Result<()> {
-        let until = Duration::from(now()?).saturating_add(time);
+    ///
+    /// Fails if the clock cannot be read.
+    pub fn renew(&self, duration: Duration) -> Result<()> {
+        let until = Duration::from(read_boot_time()?).saturating_add(duration);
         let until = u64::try_from(until.as_nanos()).unwrap_or(u64::MAX);
-        self.words.set(0, until);
+        self.map.set(0, until);
         Ok(())
     }
 
-    /// Answering ends at once.
-    pub fn end(&self) {
-        self.words.set(0, 0);
+    /// Expires the deadline, so that the BPF program stops answering ARP and NDP immediately.
+    pub fn expire_now(&self) {
+        self.map.set(0, 0);
     }
 
-    /// For how long answering goes on unless it is renewed; zero where it has ended.
+    /// Returns the time left until the BPF program stops answering ARP and NDP, or zero if the
+    /// deadline has passed.
     ///
     /// # Errors
-    /// Where the kernel does not tell the time.
+    ///
+    /// Fails if the clock cannot be read.
     pub fn remaining(&self) -> Result<Duration> {
-        let until = Duration::from_nanos(self.words.get(0));
-        Ok(until.saturating_sub(Duration::from(now()?)))
+        let until = Duration::from_nanos(self.map.get(0));
+        Ok(until.saturating_sub(Duration::from(read_boot_time()?)))
     }
 }
 
-/// The clock of the lease: since the machine started, sleep included.
-fn now() -> Result<nix::sys::time::TimeSpec> {
+/// Reads `CLOCK_BOOTTIME`, the clock of the ARP deadline: the time since boot, including suspend.
+fn read_boot_time() -> Result<nix::sys::time::TimeSpec> {
     clock_gettime(ClockId::CLOCK_BOOTTIME).map_err(|error| DatapathError::Map {
         map: "LEASE",
         reason: format!("clock_gettime: {error}"),

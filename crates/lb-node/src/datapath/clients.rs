@@ -1,4 +1,4 @@
-//! What services know of their clients: who may use them, and where they were last.
+//! Maintains the per-client maps of services: allowed source ranges and session affinity.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,23 +8,23 @@ use lb_common::{BackendId, Slot};
 
 use super::{
     Datapath, Result,
-    diff::{Applied, Change, differing},
+    diff::{ImageChange, WriteCounts, changed_entries},
     load::Maps,
-    named_map::unless_gone,
+    named_map::ignore_not_found,
 };
-use crate::compile::image::Network;
+use crate::compile::image::SourceRangeKey;
 
-fn key(network: &Network) -> Key<lb_common::Client> {
-    Key::new(network.bits, network.client)
+fn lpm_key(network: &SourceRangeKey) -> Key<lb_common::ServiceClient> {
+    Key::new(network.prefix_len, network.client)
 }
 
-/// The networks in map `SOURCES`.
-pub(super) fn sources(maps: &Maps) -> Result<OrdSet<Network>> {
-    let entries = maps.sources.map.iter();
+/// Reads the allowed source ranges of all services from the `SOURCES` map.
+pub(super) fn read_source_ranges(maps: &Maps) -> Result<OrdSet<SourceRangeKey>> {
+    let entries = maps.source_ranges.map.iter();
     let networks = entries.map(|entry| {
-        let (key, _) = maps.sources.told(entry)?;
-        Ok(Network {
-            bits: key.prefix_len(),
+        let (key, _) = maps.source_ranges.with_map_context(entry)?;
+        Ok(SourceRangeKey {
+            prefix_len: key.prefix_len(),
             client: key.data(),
         })
     });
@@ -32,81 +32,105 @@ pub(super) fn sources(maps: &Maps) -> Result<OrdSet<Network>> {
 }
 
 impl Datapath {
-    /// Admits new networks: before any frontend is guarded.
-    pub(super) fn add_sources(&mut self, change: &Change<'_>) -> Result<usize> {
+    /// Inserts new source ranges and returns their number. Call it before any frontend starts to
+    /// enforce them.
+    pub(super) fn add_source_ranges(&mut self, change: &ImageChange<'_>) -> Result<usize> {
         let mut count = 0;
-        for difference in change.before.sources.diff(&change.image.sources) {
+        for difference in change
+            .before
+            .source_ranges
+            .diff(&change.image.source_ranges)
+        {
             if let DiffItem::Add(network) = difference {
-                let inserted = self.maps.sources.map.insert(&key(network), 0, 0);
-                self.maps.sources.told(inserted)?;
-                self.live.sources.insert(*network);
+                let inserted = self.maps.source_ranges.map.insert(&lpm_key(network), 0, 0);
+                self.maps.source_ranges.with_map_context(inserted)?;
+                self.live.source_ranges.insert(*network);
                 count += 1;
             }
         }
         Ok(count)
     }
 
-    /// Admits networks no more: after the frontends that were open to them.
-    pub(super) fn remove_sources(&mut self, change: &Change<'_>) -> Result<usize> {
+    /// Removes obsolete source ranges and returns their number. Call it after the frontends that
+    /// used them have been updated.
+    pub(super) fn remove_source_ranges(&mut self, change: &ImageChange<'_>) -> Result<usize> {
         let mut count = 0;
-        for difference in change.before.sources.diff(&change.image.sources) {
+        for difference in change
+            .before
+            .source_ranges
+            .diff(&change.image.source_ranges)
+        {
             if let DiffItem::Remove(network) = difference {
-                let removed = self.maps.sources.map.remove(&key(network));
-                self.maps.sources.told(unless_gone(removed))?;
-                self.live.sources.remove(network);
+                let removed = self.maps.source_ranges.map.remove(&lpm_key(network));
+                self.maps
+                    .source_ranges
+                    .with_map_context(ignore_not_found(removed))?;
+                self.live.source_ranges.remove(network);
                 count += 1;
             }
         }
         Ok(count)
     }
 
-    /// Sets how long clients come back to their backends: before their services know
-    /// that they do.
-    pub(super) fn set_affinity(&mut self, change: &Change<'_>) -> Result<usize> {
+    /// Writes the services' session affinity timeouts and returns how many changed. Call it before
+    /// affinity is enabled in their slot tables.
+    pub(super) fn set_affinity_timeouts(&mut self, change: &ImageChange<'_>) -> Result<usize> {
         let mut count = 0;
-        for (service, ticks) in differing(&change.before.affinity, &change.image.affinity) {
-            if self.maps.affinity_ticks.get(service)? != ticks {
-                self.maps.affinity_ticks.set(service, ticks)?;
+        for (service, ticks) in
+            changed_entries(&change.before.affinity_ticks, &change.image.affinity_ticks)
+        {
+            if self.maps.affinity_timeouts.get(service)? != ticks {
+                self.maps.affinity_timeouts.set(service, ticks)?;
                 count += 1;
             }
         }
         Ok(count)
     }
 
-    /// Makes clients forget backends that are not their service's any more: an index
-    /// that another service had, or a backend that goes on serving others. After the
-    /// services that go have gone: an index rests before it is given out again, and is
-    /// then as good as new.
-    pub(super) fn forget_clients(&mut self, change: &Change<'_>, applied: &Applied) -> Result<()> {
-        let Change { before, image } = change;
-        // No service has affinity, nor had any; of an earlier agent's that is not known, and an image
-        // that was read off the maps has no names.
-        let none =
-            before.affinity.is_empty() && image.affinity.is_empty() && !before.names.is_empty();
-        if none || applied.services + applied.slots == 0 {
+    /// Removes session affinity entries whose backend no longer belongs to the service. This
+    /// happens if a service index is reused, or if a backend leaves one service but still serves
+    /// others.
+    ///
+    /// Call it after obsolete services have been removed. Their indices are quarantined before
+    /// reuse, so they have no entries left by then.
+    pub(super) fn remove_stale_affinities(
+        &mut self,
+        change: &ImageChange<'_>,
+        applied: &WriteCounts,
+    ) -> Result<()> {
+        let ImageChange { before, image } = change;
+        // Skip the scan if no service has or had affinity. That is unknown for a previous agent's
+        // state, which is recognizable because an image read from the maps has no names.
+        let affinity_is_unused = before.affinity_ticks.is_empty()
+            && image.affinity_ticks.is_empty()
+            && !before.service_names.is_empty();
+        if affinity_is_unused || applied.services + applied.slots == 0 {
             return Ok(());
         }
-        let table = |service: &u32| -> BTreeSet<BackendId> {
-            // The place of an empty one is some other's.
-            let place = image.services.get(service).filter(|it| !it.is_empty());
-            let slots = place.and_then(|table| image.tables.get(&table.offset()));
+        let backends_of = |service: &u32| -> BTreeSet<BackendId> {
+            // The offset of an empty table may belong to another table.
+            let slot_table = image
+                .services
+                .get(service)
+                .filter(|table| !table.is_empty());
+            let slots = slot_table.and_then(|table| image.slots_by_offset.get(&table.offset()));
             let slots = slots.into_iter().flat_map(|slots| slots.iter());
             slots.copied().map(Slot::current).collect()
         };
         let allowed: BTreeMap<u32, BTreeSet<BackendId>> = image
-            .affinity
+            .affinity_ticks
             .keys()
-            .map(|service| (*service, table(service)))
+            .map(|service| (*service, backends_of(service)))
             .collect();
-        let mut strangers = Vec::new();
+        let mut stale_clients = Vec::new();
         for entry in self.maps.affinity.map.iter() {
-            let (client, last) = self.maps.affinity.told(entry)?;
+            let (client, affinity) = self.maps.affinity.with_map_context(entry)?;
             let backends = allowed.get(&client.service);
-            if backends.is_none_or(|backends| !backends.contains(&last.backend())) {
-                strangers.push(client);
+            if backends.is_none_or(|backends| !backends.contains(&affinity.backend())) {
+                stale_clients.push(client);
             }
         }
-        for client in strangers {
+        for client in stale_clients {
             self.maps.affinity.remove(&client)?;
         }
         Ok(())

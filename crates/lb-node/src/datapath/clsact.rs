@@ -1,8 +1,7 @@
-//! Classifiers as filters of the `clsact` qdisc, for kernels without TCX.
+//! Attaches the TC programs as filters of the `clsact` qdisc, for kernels without TCX.
 //!
-//! A filter is not a thing that can be pinned, and stays by itself. What is pinned in
-//! its place is its program, under a name that says so: that is how the next agent, and
-//! `naru detach`, know of it.
+//! A filter persists on its own and cannot be pinned. Its program is pinned instead, under a name
+//! with a special suffix, so that the next agent and `naru detach` can find the filter.
 
 use std::path::Path;
 
@@ -11,38 +10,40 @@ use aya::programs::{
     links::Link,
     tc::{self, NlOptions, SchedClassifierLink, TcAttachOptions, TcAttachType, TcHandle},
 };
-use lb_model::causes;
+use lb_model::format_error_chain;
 use nix::{errno::Errno, net::if_::if_indextoname};
 
 use super::{
     load::{TC_EGRESS, TC_INGRESS},
-    pins::{errno, remove},
+    pins::{find_errno, remove_pin},
 };
 
-/// Naru's filters among others of an interface: before those that asked for no place
-/// (tc counts down from 49152), after those that asked to be first.
+/// Priority of Naru's filters. They run before filters with a default priority (tc counts down from
+/// 49152) and after filters that explicitly ask to be first.
 const PRIORITY: u16 = 10;
-/// The letters of `naru`.
+/// The handle of Naru's filters: `naru` in ASCII.
 const HANDLE: TcHandle = TcHandle::new(0x6e61, 0x7275);
-/// The end of a pin's kind where it stands for a filter.
-pub(super) const FILTER: &str = "-clsact";
+/// Suffix that marks a pin as representing a clsact filter instead of a link.
+pub(super) const FILTER_PIN_SUFFIX: &str = "-clsact";
 
-/// Attaches as a filter, or puts the program into the filter that is there; either way
-/// the kernel exchanges it between two packets.
-pub(super) fn filter(
+/// Attaches `classifier` as a clsact filter, or replaces the program of the existing filter. The
+/// kernel makes either change atomically.
+pub(super) fn attach_filter(
     classifier: &mut SchedClassifier,
     interface: &str,
     direction: TcAttachType,
     pin: &Path,
 ) -> Result<(), String> {
     match tc::qdisc_add_clsact(interface) {
-        Err(error) if errno(&error) != Some(Errno::EEXIST) => return Err(causes(&error)),
+        Err(error) if find_errno(&error) != Some(Errno::EEXIST) => {
+            return Err(format_error_chain(&error));
+        }
         _ => {}
     }
     let existing = SchedClassifierLink::attached(interface, direction, PRIORITY, HANDLE, None)
-        .map_err(causes)?;
+        .map_err(format_error_chain)?;
     let id = match classifier.attach_to_link(existing) {
-        Err(error) if errno(&error) == Some(Errno::ENOENT) => {
+        Err(error) if find_errno(&error) == Some(Errno::ENOENT) => {
             let options = TcAttachOptions::Netlink(NlOptions {
                 priority: PRIORITY,
                 handle: HANDLE,
@@ -52,19 +53,20 @@ pub(super) fn filter(
         }
         result => result,
     }
-    .map_err(causes)?;
-    // Dropped, it would delete the filter, which is to outlive the agent.
-    std::mem::forget(classifier.take_link(id).map_err(causes)?);
+    .map_err(format_error_chain)?;
+    // Dropping the link would delete the filter, which must outlive the agent.
+    std::mem::forget(classifier.take_link(id).map_err(format_error_chain)?);
     if pin.exists() {
-        remove(pin)?;
+        remove_pin(pin)?;
     }
-    classifier.pin(pin).map_err(causes)
+    classifier.pin(pin).map_err(format_error_chain)
 }
 
-/// The interface and direction of the filter that a pin stands for, if it does.
-pub(super) fn filter_of(pin: &Path) -> Option<(u32, TcAttachType)> {
+/// Returns the ifindex and direction of the clsact filter that `pin` represents, or `None` for any
+/// other pin.
+pub(super) fn parse_filter_pin(pin: &Path) -> Option<(u32, TcAttachType)> {
     let (kind, index) = pin.file_name()?.to_str()?.split_once('@')?;
-    let direction = match kind.strip_suffix(FILTER)? {
+    let direction = match kind.strip_suffix(FILTER_PIN_SUFFIX)? {
         TC_EGRESS => TcAttachType::Egress,
         TC_INGRESS => TcAttachType::Ingress,
         _ => return None,
@@ -72,19 +74,19 @@ pub(super) fn filter_of(pin: &Path) -> Option<(u32, TcAttachType)> {
     Some((index.parse().ok()?, direction))
 }
 
-/// Deletes Naru's filter. One that went with its interface, or by another's hand, is no
-/// error; the qdisc stays, since others may have filters there.
+/// Deletes Naru's clsact filter from an interface. It is not an error if the filter or the
+/// interface is already gone. The qdisc is kept, because other software may have filters on it.
 pub(super) fn delete_filter(ifindex: u32, direction: TcAttachType) -> Result<(), String> {
     let Ok(name) = if_indextoname(ifindex) else {
         return Ok(());
     };
     let name = name.to_string_lossy();
-    let link =
-        SchedClassifierLink::attached(&name, direction, PRIORITY, HANDLE, None).map_err(causes)?;
+    let link = SchedClassifierLink::attached(&name, direction, PRIORITY, HANDLE, None)
+        .map_err(format_error_chain)?;
     match link.detach() {
-        // The filter is gone already, or the qdisc with it.
-        Err(error) if matches!(errno(&error), Some(Errno::ENOENT | Errno::EINVAL)) => Ok(()),
-        Err(error) => Err(causes(&error)),
+        // The filter, or the whole qdisc, is already gone.
+        Err(error) if matches!(find_errno(&error), Some(Errno::ENOENT | Errno::EINVAL)) => Ok(()),
+        Err(error) => Err(format_error_chain(&error)),
         Ok(()) => Ok(()),
     }
 }

@@ -1,31 +1,31 @@
-//! What differs between what there was and what is wanted.
+//! Computes the differences between the current and the desired map contents.
 
 use imbl::{OrdMap, ordmap::DiffItem};
 use serde::Serialize;
 
 use crate::compile::image::MapImage;
 
-/// How many values an [`super::Datapath::apply`] wrote, by map.
+/// The number of entries that one call of [`super::Datapath::apply`] wrote, per map.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Applied {
-    /// Addresses added, changed or removed.
+pub struct WriteCounts {
+    /// Number of addresses added, changed or removed.
     pub addresses: usize,
-    /// Frontends added, changed or removed, those of packets and those of sockets.
+    /// Number of frontends added, changed or removed, including those for socket-level translation.
     pub frontends: usize,
-    /// Services switched to another slot table.
+    /// Number of services switched to another slot table.
     pub services: usize,
-    /// Slots stored.
+    /// Number of slots written.
     pub slots: usize,
-    /// Backends added, changed or retired.
+    /// Number of backends added, changed or removed.
     pub backends: usize,
-    /// Devices added, changed or removed.
+    /// Number of devices added, changed or removed.
     pub devices: usize,
-    /// Networks admitted to a service, or no more.
+    /// Number of source ranges added or removed.
     pub sources: usize,
 }
 
-impl Applied {
-    /// All writes.
+impl WriteCounts {
+    /// Returns the total number of writes across all maps.
     pub fn total(&self) -> usize {
         let Self {
             addresses,
@@ -40,33 +40,33 @@ impl Applied {
     }
 }
 
-/// From what the maps hold to what they shall.
-pub(super) struct Change<'a> {
+/// The current map contents and the desired image, which together define one update.
+pub(super) struct ImageChange<'a> {
     pub(super) before: MapImage,
     pub(super) image: &'a MapImage,
 }
 
-/// What there was before and is wanted no more.
-pub(super) fn absent<K: Ord + Copy, V: PartialEq>(
+/// Returns the keys that are in `before` but not in `desired`.
+pub(super) fn removed_keys<K: Ord + Copy, V: PartialEq>(
     before: &OrdMap<K, V>,
-    wanted: &OrdMap<K, V>,
+    desired: &OrdMap<K, V>,
 ) -> Vec<K> {
-    let gone = before.diff(wanted).filter_map(|it| match it {
+    let removed = before.diff(desired).filter_map(|item| match item {
         DiffItem::Remove(&key, _) => Some(key),
         DiffItem::Add(..) | DiffItem::Update { .. } => None,
     });
-    gone.collect()
+    removed.collect()
 }
 
-/// What is wanted and was not there before, or as something else.
-pub(super) fn differing<K: Ord + Copy, V: PartialEq + Clone>(
+/// Returns the entries of `desired` that are missing from `before` or have a different value there.
+pub(super) fn changed_entries<K: Ord + Copy, V: PartialEq + Clone>(
     before: &OrdMap<K, V>,
-    wanted: &OrdMap<K, V>,
+    desired: &OrdMap<K, V>,
 ) -> Vec<(K, V)> {
-    let differing = before.diff(wanted).filter_map(|it| match it {
+    let changed = before.diff(desired).filter_map(|item| match item {
         DiffItem::Add(key, value) => Some((*key, value.clone())),
         DiffItem::Update { new, .. } => Some((*new.0, new.1.clone())),
         DiffItem::Remove(..) => None,
     });
-    differing.collect()
+    changed.collect()
 }

@@ -1,11 +1,13 @@
-//! What changes are followed by: flows that began before keep their backend without a record
-//! until the drain window has passed.
+//! Timers of the drain window, during which stateless flows that started before a change keep their
+//! backend.
 //!
-//! A slot that changes names its previous backend for a window, and is looked up afterwards
-//! until no record is left that names another one (see [`Slot`]). A service that gets another
-//! table, or none, keeps its former one for as long. Where a VIP comes from another node, flows
-//! without a record are that one's for a window. A new local backend's replies are restored
-//! without a record a window later, when connections that came by no frontend are known.
+//! - A changed slot keeps its previous backend for one window. After that, its packets still need a
+//!   flow lookup until no flow entry points to another backend (see [`Slot`]).
+//! - A service whose table is replaced or emptied keeps its previous table for one window.
+//! - When a VIP moves here, flows without an entry are attributed to its previous owner for one
+//!   window.
+//! - A new local backend gets stateless reverse NAT only after one window, by which time the
+//!   connections to its own IP address are tracked.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,415 +22,474 @@ use std::{
 use imbl::OrdMap;
 use lb_common::{
     Addr, Backend, BackendId, Frontend, Mode, Slot, SlotTable, config::MAX_SERVICES,
-    service::former_table,
+    service::previous_table_index,
 };
 
 use super::{
     Datapath, Result,
-    diff::{Change, absent, differing},
+    diff::{ImageChange, changed_entries, removed_keys},
     load::Maps,
 };
 use crate::compile::image::MapImage;
 
-/// How long replies of a backend that is gone still get the VIP back: they were on their way.
-const LAST_REPLIES: Duration = Duration::from_secs(10);
+/// Time for which a removed backend's replies are still reverse-NATed, to cover packets in flight.
+const REV_NAT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
-/// What waits for its drain window to pass.
+/// The start times of all running drain windows and grace periods.
 #[derive(Default)]
-pub(super) struct Generations {
-    /// Slots that have changed, since when: in tenths of seconds after `started`, since they may be
-    /// many.
-    changing: BTreeMap<u32, u32>,
-    started: Started,
-    /// Former tables by service, since when they are.
-    former: BTreeMap<u32, (SlotTable, Instant)>,
-    /// Local backends by index, since when there is a primary for them.
-    pub(super) learning: BTreeMap<u32, Instant>,
-    /// Local backends that are gone, since when.
-    going: BTreeMap<Frontend, Instant>,
-    /// Counts changes of slots, so that a scan knows of those that came between.
-    serial: Arc<AtomicU64>,
+pub(super) struct DrainTimers {
+    /// The start of each draining slot's window, by slot index. Times are in deciseconds since
+    /// `clock` started, to save memory when there are many slots.
+    draining_slots: BTreeMap<u32, u32>,
+    clock: DecisecondClock,
+    /// The previous slot table of each service, by service index, and the time when it was
+    /// replaced.
+    previous_tables: BTreeMap<u32, (SlotTable, Instant)>,
+    /// Local backends that are waiting for stateless reverse NAT, by backend index, and the time
+    /// when their reverse NAT entry was written.
+    pub(super) pending_rev_nat: BTreeMap<u32, Instant>,
+    /// Reverse NAT entries of removed local backends, by backend address, and the time of the
+    /// removal.
+    expiring_rev_nat: BTreeMap<Frontend, Instant>,
+    /// Counter of slot updates, which lets a sweep detect that slots changed while it ran.
+    slot_revision: Arc<AtomicU64>,
 }
 
-/// What a scan of the flow table found: slots whose flows have no records any more.
+/// Slots for which a sweep found no flow entries that point to an earlier backend. These slots can
+/// become stateless again.
 #[derive(Debug, Default)]
-pub struct Unrecorded {
+pub struct DrainedSlots {
     pub(super) slots: Vec<(u32, Slot)>,
-    pub(super) serial: u64,
+    pub(super) slot_revision: u64,
 }
 
-impl Unrecorded {
-    /// Whether it found none.
+impl DrainedSlots {
+    /// Returns whether the sweep found no drained slots.
     pub fn is_empty(&self) -> bool {
         self.slots.is_empty()
     }
 }
 
-/// When the agent began: tenths of seconds are counted from there.
-struct Started(Instant);
+/// A clock that counts deciseconds since the agent started.
+struct DecisecondClock(Instant);
 
-impl Default for Started {
+impl Default for DecisecondClock {
     fn default() -> Self {
         Self(Instant::now())
     }
 }
 
-impl Started {
-    fn tenths(&self) -> u32 {
-        tenths(self.0.elapsed())
+impl DecisecondClock {
+    fn elapsed_deciseconds(&self) -> u32 {
+        to_deciseconds(self.0.elapsed())
     }
 }
 
-fn tenths(time: Duration) -> u32 {
+fn to_deciseconds(time: Duration) -> u32 {
     u32::try_from(time.as_millis() / 100).unwrap_or(u32::MAX - 1)
 }
 
-impl Generations {
-    /// What an earlier agent left to be waited for; the windows begin anew.
-    pub(super) fn read(maps: &Maps, services: &OrdMap<u32, SlotTable>) -> Self {
+impl DrainTimers {
+    /// Recovers the draining slots and previous tables that a previous agent left in the maps.
+    /// Their drain windows restart now.
+    pub(super) fn read_from_maps(maps: &Maps, services: &OrdMap<u32, SlotTable>) -> Self {
         let now = Instant::now();
-        let mut read = Self::default();
+        let mut timers = Self::default();
         for (&index, table) in services.range(..MAX_SERVICES as u32) {
-            let former = SlotTable(maps.services.get(former_table(index) as usize));
-            if !former.is_empty() {
-                read.former.insert(index, (former, now));
+            let previous_table = SlotTable(maps.services.get(previous_table_index(index) as usize));
+            if !previous_table.is_empty() {
+                timers.previous_tables.insert(index, (previous_table, now));
             }
-            if table.hashes() {
+            if table.is_hash_based() {
                 let slot = |&slot: &u32| Slot(maps.slots.get(slot as usize));
-                let changing = slots(table).filter(|it| slot(it).is_changing());
-                read.changing.extend(changing.map(|slot| (slot, 0)));
+                let draining =
+                    slot_range(table).filter(|slot_index| slot(slot_index).is_draining());
+                timers.draining_slots.extend(draining.map(|slot| (slot, 0)));
             }
         }
-        read
+        timers
     }
 
-    /// Tables that flows of an earlier time go by.
-    pub(super) fn former_tables(&self) -> impl Iterator<Item = &SlotTable> {
-        self.former.values().map(|(table, _)| table)
+    /// Returns the previous slot tables that flows from before a table change may still use.
+    pub(super) fn previous_tables(&self) -> impl Iterator<Item = &SlotTable> {
+        self.previous_tables.values().map(|(table, _)| table)
     }
 
-    /// Waits no more for the slots of a table that is given up.
-    pub(super) fn forget(&mut self, table: SlotTable) {
-        let there: Vec<u32> = self
-            .changing
-            .range(slots(&table))
+    /// Cancels the drain timers of all slots of a table that is being released.
+    pub(super) fn cancel_slot_timers(&mut self, table: SlotTable) {
+        let draining: Vec<u32> = self
+            .draining_slots
+            .range(slot_range(&table))
             .map(|(&slot, _)| slot)
             .collect();
-        for slot in there {
-            self.changing.remove(&slot);
+        for slot in draining {
+            self.draining_slots.remove(&slot);
         }
     }
 
-    /// The count of changes, to be read by other threads.
-    pub(super) fn serial(&self) -> Arc<AtomicU64> {
-        self.serial.clone()
+    /// Returns a shared handle to the counter of slot updates, for use by other threads.
+    pub(super) fn slot_revision(&self) -> Arc<AtomicU64> {
+        self.slot_revision.clone()
     }
 }
 
 impl Datapath {
-    /// Stores what the slots of all tables shall name, and when flows began is told by them.
-    pub(super) fn store_slots(&mut self, change: &Change<'_>) -> usize {
-        let Change { before, image } = change;
-        let now = self.live.generations.started.tenths();
-        let mut stored = 0;
-        let formers = &self.maps.formers.live;
-        let entries = (!formers.is_empty()).then(|| image.frontends.iter());
+    /// Writes the slots of all changed tables, keeping the previous backends that existing flows
+    /// need, and starts their drain windows. Returns the number of slots written.
+    pub(super) fn write_slots(&mut self, change: &ImageChange<'_>) -> usize {
+        let ImageChange { before, image } = change;
+        let now = self.live.drain_timers.clock.elapsed_deciseconds();
+        let mut written = 0;
+        let previous_owners = &self.maps.previous_owners.entries;
+        let entries = (!previous_owners.is_empty()).then(|| image.frontends.iter());
         let entries = entries.into_iter().flatten();
-        let given_back = entries.filter(|(it, _)| formers.contains_key(&it.addr));
-        let given_back: BTreeSet<u32> = given_back.map(|(_, entry)| entry.service()).collect();
-        let rewritten = differing(&before.tables, &image.tables).into_iter();
+        let with_previous_owner =
+            entries.filter(|(frontend, _)| previous_owners.contains_key(&frontend.addr));
+        let with_previous_owner: BTreeSet<u32> = with_previous_owner
+            .map(|(_, entry)| entry.service())
+            .collect();
+        let rewritten =
+            changed_entries(&before.slots_by_offset, &image.slots_by_offset).into_iter();
         let rewritten: BTreeSet<u32> = rewritten.map(|(first, _)| first).collect();
         for (&index, table) in &image.services {
-            let Some(wanted) = image.tables.get(&table.offset()) else {
+            let Some(desired) = image.slots_by_offset.get(&table.offset()) else {
                 continue;
             };
-            let same = before.services.get(&index) == Some(table);
-            if table.is_empty() || same && !rewritten.contains(&table.offset()) {
+            let is_unchanged = before.services.get(&index) == Some(table);
+            if table.is_empty() || is_unchanged && !rewritten.contains(&table.offset()) {
                 continue;
             }
-            let mut began = self.began(index, *table);
-            if matches!(began, Began::Never) && given_back.contains(&index) && computes(*table) {
-                began = Began::There;
+            let mut origin = self.flow_origin(index, *table);
+            if matches!(origin, FlowOrigin::NoStatelessFlows)
+                && with_previous_owner.contains(&index)
+                && allows_stateless_flows(*table)
+            {
+                origin = FlowOrigin::PreviousOwner;
             }
-            for (slot, &wanted) in (table.offset()..).zip(&**wanted) {
-                let live = self.slot(slot);
-                let next = match began {
-                    Began::Here => self.without_nat(live, wanted).changed(wanted),
-                    Began::Never => wanted,
-                    Began::There => wanted.taken_over(),
-                    Began::Recorded => wanted.looked_up(),
-                    Began::Elsewhere => {
-                        let recorded = wanted.recorded(false) != wanted;
-                        Slot::of(wanted.current(), BackendId::NONE).recorded(recorded)
+            for (slot, &desired) in (table.offset()..).zip(&**desired) {
+                let live = self.read_slot(slot);
+                let next = match origin {
+                    FlowOrigin::SameTable => self
+                        .adjust_for_nat_to_dsr_switch(live, desired)
+                        .transition_to(desired),
+                    FlowOrigin::NoStatelessFlows => desired,
+                    FlowOrigin::PreviousOwner => desired.with_takeover(),
+                    FlowOrigin::RoundRobinTable => desired.with_stale_entries(),
+                    FlowOrigin::PreviousTable => {
+                        let always_tracked = desired.with_always_tracked(false) != desired;
+                        Slot::new(desired.current(), BackendId::NONE)
+                            .with_always_tracked(always_tracked)
                     }
                 };
                 if self.maps.slots.set(slot as usize, next.0) {
-                    stored += 1;
-                    let changing = &mut self.live.generations.changing;
-                    if !next.is_changing() {
-                        changing.remove(&slot);
-                    } else if matches!(began, Began::Here) {
-                        changing.entry(slot).or_insert(now);
+                    written += 1;
+                    let draining_slots = &mut self.live.drain_timers.draining_slots;
+                    if !next.is_draining() {
+                        draining_slots.remove(&slot);
+                    } else if matches!(origin, FlowOrigin::SameTable) {
+                        draining_slots.entry(slot).or_insert(now);
                     } else {
-                        changing.insert(slot, now);
+                        draining_slots.insert(slot, now);
                     }
                 }
             }
         }
-        if stored > 0 {
-            let serial = &self.live.generations.serial;
-            serial.fetch_add(1, Ordering::AcqRel);
+        if written > 0 {
+            let revision = &self.live.drain_timers.slot_revision;
+            revision.fetch_add(1, Ordering::AcqRel);
         }
-        stored
+        written
     }
 
-    /// A slot whose backend is reached by `dsr` from now on, and was by `nat`, names the new way as
-    /// the previous one: a flow without a record comes from another node, and `nat` would break it.
-    fn without_nat(&self, live: Slot, wanted: Slot) -> Slot {
+    /// Returns the slot value from which to transition to `desired`, normally `live`. If a
+    /// taken-over slot's backend switches from `nat` to `dsr` mode, the `dsr` backend also becomes
+    /// the previous one: flows without an entry started on another node, and NAT would break them.
+    fn adjust_for_nat_to_dsr_switch(&self, live: Slot, desired: Slot) -> Slot {
         let backend = |id: BackendId| self.live.backends.get(id.index());
-        let both = backend(live.previous()).zip(backend(wanted.current()));
-        let turns = both.is_some_and(|(old, new)| {
+        let both = backend(live.previous()).zip(backend(desired.current()));
+        let switches_to_dsr = both.is_some_and(|(old, new)| {
             (old.addr, old.mode(), new.mode()) == (new.addr, Mode::Nat, Mode::Dsr)
         });
-        match turns && live.is_taken_over() {
-            true => wanted.taken_over(),
+        match switches_to_dsr && live.is_taken_over() {
+            true => desired.with_takeover(),
             false => live,
         }
     }
 
-    /// Has flows without a record go back to where these VIPs come from, for a window.
-    pub(super) fn take_over(&mut self, gained: &BTreeSet<Addr>) {
-        let now = self.live.generations.started.tenths();
-        let slots = self.mark(gained, Slot::taken_over);
-        let changing = &mut self.live.generations.changing;
-        changing.extend(slots.into_iter().map(|slot| (slot, now)));
+    /// Starts a drain window for VIPs that have moved to this node. During it, flows without an
+    /// entry are forwarded to the VIP's previous owner.
+    pub(super) fn start_takeover_window(&mut self, gained: &BTreeSet<Addr>) {
+        let now = self.live.drain_timers.clock.elapsed_deciseconds();
+        let slots = self.update_slots_of_vips(gained, Slot::with_takeover);
+        let draining_slots = &mut self.live.drain_timers.draining_slots;
+        draining_slots.extend(slots.into_iter().map(|slot| (slot, now)));
     }
 
-    /// Has flows of these VIPs looked up: while another node had them it may have handed over
-    /// some that are not their slots' own, and they have records.
-    pub(super) fn look_up(&mut self, gained: &BTreeSet<Addr>) {
-        self.mark(gained, |slot| match slot.is_settled() {
-            true => slot.looked_up(),
+    /// Makes packets to these newly gained VIPs consult the flow table. The previous owner may have
+    /// forwarded flows here by DSR whose entries point to a backend other than their slot's.
+    pub(super) fn require_flow_lookups(&mut self, gained: &BTreeSet<Addr>) {
+        self.update_slots_of_vips(gained, |slot| match slot.is_stateless() {
+            true => slot.with_stale_entries(),
             false => slot,
         });
     }
 
-    /// Changes the slots by which flows of these VIPs go without records, and tells which those
-    /// are.
-    fn mark(&mut self, vips: &BTreeSet<Addr>, change: impl Fn(Slot) -> Slot) -> Vec<u32> {
+    /// Applies `change` to every slot of the hash-based tables behind `vips`. Returns the indices
+    /// of those slots.
+    fn update_slots_of_vips(
+        &mut self,
+        vips: &BTreeSet<Addr>,
+        change: impl Fn(Slot) -> Slot,
+    ) -> Vec<u32> {
         if vips.is_empty() {
             return Vec::new();
         }
-        let entries = self.maps.frontends.live.iter();
+        let entries = self.maps.frontends.entries.iter();
         let services = entries.filter(|(frontend, _)| vips.contains(&frontend.addr));
         let services: BTreeSet<u32> = services.map(|(_, entry)| entry.service()).collect();
-        let tables = services.iter().filter_map(|it| self.live.services.get(it));
-        let tables = tables.filter(|table| computes(**table));
-        let slots = tables.flat_map(slots);
+        let tables = services
+            .iter()
+            .filter_map(|service| self.live.services.get(service));
+        let tables = tables.filter(|table| allows_stateless_flows(**table));
+        let slots = tables.flat_map(slot_range);
         let slots: Vec<u32> = slots.collect();
         for &slot in &slots {
-            let live = self.slot(slot);
+            let live = self.read_slot(slot);
             self.maps.slots.set(slot as usize, change(live).0);
         }
         if !slots.is_empty() {
-            // A scan that has begun by now does not say that they have no records.
-            let serial = &self.live.generations.serial;
-            serial.fetch_add(1, Ordering::AcqRel);
+            // Invalidate any sweep in progress, so that it does not report these slots as drained.
+            let revision = &self.live.drain_timers.slot_revision;
+            revision.fetch_add(1, Ordering::AcqRel);
         }
         slots
     }
 
-    /// Where flows of a service may have begun that is to have this table now.
-    fn began(&self, index: u32, table: SlotTable) -> Began {
-        if index >= MAX_SERVICES as u32 || !table.hashes() {
-            // What is handed over to another than the slot's own backend is recorded, too.
-            return Began::Never;
+    /// Determines where the existing flows of service `index` may have started, given that the
+    /// service is about to use `table`.
+    fn flow_origin(&self, index: u32, table: SlotTable) -> FlowOrigin {
+        if index >= MAX_SERVICES as u32 || !table.is_hash_based() {
+            // DSR flows that go to a backend other than their slot's have flow entries too.
+            return FlowOrigin::NoStatelessFlows;
         }
         let Some(old) = self.live.services.get(&index) else {
-            return Began::Never;
+            return FlowOrigin::NoStatelessFlows;
         };
-        if is_same_place(*old, table) {
-            return Began::Here;
+        if is_in_place_update(*old, table) {
+            return FlowOrigin::SameTable;
         }
-        if self.live.generations.former.contains_key(&index) || computes(*old) {
-            return Began::Elsewhere;
+        if self.live.drain_timers.previous_tables.contains_key(&index)
+            || allows_stateless_flows(*old)
+        {
+            return FlowOrigin::PreviousTable;
         }
-        Began::Recorded
+        FlowOrigin::RoundRobinTable
     }
 
-    /// Keeps the table that a service had where flows may have begun by it that nobody has
-    /// recorded; true where it is kept.
-    pub(super) fn keep_former(&mut self, index: u32, old: SlotTable, new: SlotTable) -> bool {
-        let generations = &mut self.live.generations;
-        let moved = index < MAX_SERVICES as u32 && !is_same_place(old, new);
-        if !moved || !computes(old) || generations.former.contains_key(&index) {
+    /// Retains a service's old table for one drain window if stateless flows may have started under
+    /// it. Returns whether the table was retained.
+    pub(super) fn retain_previous_table(
+        &mut self,
+        index: u32,
+        old: SlotTable,
+        new: SlotTable,
+    ) -> bool {
+        let timers = &mut self.live.drain_timers;
+        let moved = index < MAX_SERVICES as u32 && !is_in_place_update(old, new);
+        if !moved || !allows_stateless_flows(old) || timers.previous_tables.contains_key(&index) {
             return false;
         }
-        generations.former.insert(index, (old, Instant::now()));
-        let former = former_table(index) as usize;
-        self.maps.services.set(former, old.0);
+        timers.previous_tables.insert(index, (old, Instant::now()));
+        let previous_index = previous_table_index(index) as usize;
+        self.maps.services.set(previous_index, old.0);
         true
     }
 
-    /// Takes the former table of a service away.
-    pub(super) fn forget_former(&mut self, index: u32) {
-        if let Some((table, _)) = self.live.generations.former.remove(&index) {
-            let none = SlotTable::default();
-            self.maps.services.set(former_table(index) as usize, none.0);
-            self.rest_slots(table);
+    /// Removes the previous table of service `index` and quarantines its slots.
+    pub(super) fn release_previous_table(&mut self, index: u32) {
+        if let Some((table, _)) = self.live.drain_timers.previous_tables.remove(&index) {
+            let empty = SlotTable::default();
+            self.maps
+                .services
+                .set(previous_table_index(index) as usize, empty.0);
+            self.quarantine_slots(table);
         }
     }
 
-    /// Waits no more for backends whose replies are not to be restored.
-    pub(super) fn forget_learning(&mut self, image: &MapImage) {
-        let learning = &mut self.live.generations.learning;
-        learning.retain(|index, _| {
-            let wanted = image.backends.get(index);
-            wanted.is_none_or(|it| it.restored != 0)
+    /// Cancels the timers of backends for which `image` no longer requests stateless reverse NAT.
+    pub(super) fn cancel_unneeded_rev_nat_timers(&mut self, image: &MapImage) {
+        let pending = &mut self.live.drain_timers.pending_rev_nat;
+        pending.retain(|index, _| {
+            let desired = image.backends.get(index);
+            desired.is_none_or(|backend| backend.stateless_rev_nat != 0)
         });
     }
 
-    /// The entry of a wanted backend as it may be now: with its replies restored only if they
-    /// have been before.
-    pub(super) fn learning(&mut self, wanted: &Backend) -> Backend {
-        let index = wanted.id.index();
+    /// Returns the value to write for the `desired` backend. If stateless reverse NAT is requested
+    /// but not yet active, it stays disabled and its timer is started.
+    pub(super) fn defer_stateless_rev_nat(&mut self, desired: &Backend) -> Backend {
+        let index = desired.id.index();
         let live = self.live.backends.get(index);
-        let restored = live.is_some_and(|live| live.id == wanted.id && live.restored != 0);
-        if restored || wanted.restored == 0 {
-            return *wanted;
+        let is_active =
+            live.is_some_and(|live| live.id == desired.id && live.stateless_rev_nat != 0);
+        if is_active || desired.stateless_rev_nat == 0 {
+            return *desired;
         }
-        let learning = &mut self.live.generations.learning;
-        learning.entry(index).or_insert_with(Instant::now);
-        let mut unlearned = *wanted;
-        unlearned.restored = 0;
-        unlearned
+        let pending = &mut self.live.drain_timers.pending_rev_nat;
+        pending.entry(index).or_insert_with(Instant::now);
+        let mut deferred = *desired;
+        deferred.stateless_rev_nat = 0;
+        deferred
     }
 
-    /// Lets what was said of backends that are gone go as well, when nothing of them is on its
-    /// way any more.
-    pub(super) fn let_primaries_go(&mut self, Change { before, image }: &Change<'_>) {
-        let going = &mut self.live.generations.going;
-        going.retain(|addr, _| !image.primaries.contains_key(addr));
-        for addr in absent(&before.primaries, &image.primaries) {
-            going.entry(addr).or_insert_with(Instant::now);
+    /// Schedules the removal of removed backends' reverse NAT entries. They stay for a grace
+    /// period, to cover replies in flight.
+    pub(super) fn schedule_rev_nat_removal(
+        &mut self,
+        ImageChange { before, image }: &ImageChange<'_>,
+    ) {
+        let expiring = &mut self.live.drain_timers.expiring_rev_nat;
+        expiring.retain(|addr, _| !image.stateless_rev_nat.contains_key(addr));
+        for addr in removed_keys(&before.stateless_rev_nat, &image.stateless_rev_nat) {
+            expiring.entry(addr).or_insert_with(Instant::now);
         }
     }
 
-    fn remove_primaries(&mut self) -> Result<()> {
-        for addr in waited(&self.live.generations.going, LAST_REPLIES) {
-            self.maps.primaries.remove(vec![addr])?;
-            self.live.generations.going.remove(&addr);
-            self.live.filter_is_wide = true;
+    fn remove_expired_rev_nat(&mut self) -> Result<()> {
+        for addr in expired_timers(
+            &self.live.drain_timers.expiring_rev_nat,
+            REV_NAT_GRACE_PERIOD,
+        ) {
+            self.maps.stateless_rev_nat.remove_keys(vec![addr])?;
+            self.live.drain_timers.expiring_rev_nat.remove(&addr);
+            self.live.filter_has_stale_bits = true;
         }
         Ok(())
     }
 
-    /// Does what the passing of the drain window brings; call it about once a second.
-    pub fn settle(&mut self) -> Result<()> {
-        self.remove_primaries()?;
-        self.close_filter();
+    /// Makes the changes whose drain window or grace period has ended, and prunes the address
+    /// filter. Call it about once a second.
+    pub fn process_timers(&mut self) -> Result<()> {
+        self.remove_expired_rev_nat()?;
+        self.prune_address_filter();
         let window = self.options.drain_window;
-        let generations = &mut self.live.generations;
-        // One more, since they are counted whole.
-        let until = generations.started.tenths().checked_sub(tenths(window) + 1);
+        let timers = &mut self.live.drain_timers;
+        // Add one decisecond, because start times are rounded down.
+        let cutoff = timers
+            .clock
+            .elapsed_deciseconds()
+            .checked_sub(to_deciseconds(window) + 1);
         let slots = &self.maps.slots;
-        generations.changing.retain(|&slot, since| {
-            let over = until.is_some_and(|until| *since <= until);
-            if over {
-                slots.set(slot as usize, Slot(slots.get(slot as usize)).aged().0);
+        timers.draining_slots.retain(|&slot, since| {
+            let has_ended = cutoff.is_some_and(|until| *since <= until);
+            if has_ended {
+                slots.set(
+                    slot as usize,
+                    Slot(slots.get(slot as usize)).after_drain_window().0,
+                );
             }
-            !over
+            !has_ended
         });
-        let former = generations.former.iter();
-        let former = former.filter(|(_, (_, since))| since.elapsed() >= window);
-        let former: Vec<u32> = former.map(|(&index, _)| index).collect();
-        for index in former {
-            self.age_table(index);
-            self.forget_former(index);
+        let expired = timers.previous_tables.iter();
+        let expired = expired.filter(|(_, (_, since))| since.elapsed() >= window);
+        let expired: Vec<u32> = expired.map(|(&index, _)| index).collect();
+        for index in expired {
+            self.end_table_drain_window(index);
+            self.release_previous_table(index);
         }
-        for index in waited(&self.live.generations.learning, window) {
+        for index in expired_timers(&self.live.drain_timers.pending_rev_nat, window) {
             if let Some(mut backend) = self.live.backends.get(index).copied() {
-                backend.restored = 1;
+                backend.stateless_rev_nat = 1;
                 self.set_backend(backend)?;
             }
-            self.live.generations.learning.remove(&index);
+            self.live.drain_timers.pending_rev_nat.remove(&index);
         }
         Ok(())
     }
 
-    /// Ends the window of all slots that count on the service's former table.
-    fn age_table(&mut self, index: u32) {
+    /// Ends the drain window of all slots of service `index` that refer to its previous table.
+    fn end_table_drain_window(&mut self, index: u32) {
         let table = self.live.services.get(&index).copied().unwrap_or_default();
-        if !computes(table) {
+        if !allows_stateless_flows(table) {
             return;
         }
-        for slot in slots(&table) {
-            let live = self.slot(slot);
+        for slot in slot_range(&table) {
+            let live = self.read_slot(slot);
             if live.previous().is_none() && !live.is_taken_over() {
-                self.maps.slots.set(slot as usize, live.aged().0);
-                self.live.generations.changing.remove(&slot);
+                self.maps
+                    .slots
+                    .set(slot as usize, live.after_drain_window().0);
+                self.live.drain_timers.draining_slots.remove(&slot);
             }
         }
     }
 
-    /// Settles slots of which a scan has found no records, unless anything changed meanwhile.
-    /// Gives how many.
-    pub fn unrecorded(&mut self, found: &Unrecorded) -> usize {
-        let serial = self.live.generations.serial.load(Ordering::Acquire);
-        if serial != found.serial {
+    /// Makes the slots that a sweep found drained stateless again, unless any slot has changed
+    /// since the sweep started. Returns the number of slots updated.
+    pub fn mark_slots_stateless(&mut self, drained: &DrainedSlots) -> usize {
+        let revision = self.live.drain_timers.slot_revision.load(Ordering::Acquire);
+        if revision != drained.slot_revision {
             return 0;
         }
-        let settled = found.slots.iter().filter(|(index, slot)| {
-            let live = self.slot(*index);
-            live == *slot && self.maps.slots.set(*index as usize, slot.cleared().0)
+        let updated = drained.slots.iter().filter(|(index, slot)| {
+            let live = self.read_slot(*index);
+            live == *slot
+                && self
+                    .maps
+                    .slots
+                    .set(*index as usize, slot.without_stale_entries().0)
         });
-        settled.count()
+        updated.count()
     }
 
-    /// How many slots of Maglev tables are settled, and how many there are.
-    pub fn settled(&self) -> (usize, usize) {
+    /// Returns the number of stateless slots and the total number of slots in all Maglev tables.
+    pub fn count_stateless_slots(&self) -> (usize, usize) {
         let tables = self.live.services.range(..MAX_SERVICES as u32);
-        let tables = tables.filter(|(_, table)| computes(**table));
-        let slots = tables.flat_map(|(_, table)| slots(table));
-        slots.fold((0, 0), |(settled, all), slot| {
-            let slot = self.slot(slot);
-            (settled + usize::from(slot.is_settled()), all + 1)
+        let tables = tables.filter(|(_, table)| allows_stateless_flows(**table));
+        let slots = tables.flat_map(|(_, table)| slot_range(table));
+        slots.fold((0, 0), |(stateless, total), slot| {
+            let slot = self.read_slot(slot);
+            (stateless + usize::from(slot.is_stateless()), total + 1)
         })
     }
 }
 
-/// Where flows of a service began that go by one of its tables now.
-enum Began {
-    /// By this very table.
-    Here,
-    /// Nowhere: it had none.
-    Never,
-    /// At the node that had a VIP of it before, if anywhere.
-    There,
-    /// By turns: they have records.
-    Recorded,
-    /// By a former table.
-    Elsewhere,
+/// The origin of a service's existing flows at the time when its slot table is written.
+enum FlowOrigin {
+    /// The flows started under this same table.
+    SameTable,
+    /// No stateless flows exist: the service had no table, or this kind of table tracks all flows.
+    NoStatelessFlows,
+    /// Any existing flows started on the previous owner of one of the service's VIPs.
+    PreviousOwner,
+    /// The flows started under a round-robin table, so they all have flow entries.
+    RoundRobinTable,
+    /// The flows started under the service's previous Maglev table.
+    PreviousTable,
 }
 
-/// Those that have waited for so long.
-fn waited<K: Copy>(all: &BTreeMap<K, Instant>, time: Duration) -> Vec<K> {
-    let due = all.iter().filter(|(_, since)| since.elapsed() >= time);
-    due.map(|(&it, _)| it).collect()
+/// Returns the keys of the timers that started at least `duration` ago.
+fn expired_timers<K: Copy>(timers: &BTreeMap<K, Instant>, duration: Duration) -> Vec<K> {
+    let due = timers
+        .iter()
+        .filter(|(_, since)| since.elapsed() >= duration);
+    due.map(|(&key, _)| key).collect()
 }
 
-/// The slots of a table.
-pub(super) fn slots(table: &SlotTable) -> Range<u32> {
+/// Returns the range of indices in the `SLOTS` map that `table` occupies.
+pub(super) fn slot_range(table: &SlotTable) -> Range<u32> {
     table.offset()..table.offset() + table.len()
 }
 
-/// Whether flows of a table need not have records.
-fn computes(table: SlotTable) -> bool {
-    !table.is_empty() && table.hashes()
+/// Returns whether `table` is non-empty and hash-based, so that its flows can go without flow
+/// entries.
+fn allows_stateless_flows(table: SlotTable) -> bool {
+    !table.is_empty() && table.is_hash_based()
 }
 
-/// Whether a table takes the place of another one, slot by slot.
-fn is_same_place(old: SlotTable, new: SlotTable) -> bool {
+/// Returns whether `new` replaces the non-empty table `old` slot by slot: it has the same offset,
+/// length and algorithm.
+fn is_in_place_update(old: SlotTable, new: SlotTable) -> bool {
     old.offset() == new.offset()
         && old.len() == new.len()
         && old.algorithm() == new.algorithm()

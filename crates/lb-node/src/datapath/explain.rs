@@ -1,61 +1,62 @@
-//! What would become of a packet: the loaded program's twin runs on it, over the same
-//! maps, and nothing is counted, advanced or recorded.
+//! Explains what would happen to a packet by running it through the dry-run copy of the BPF
+//! program. That copy shares the live maps but updates no counters, round-robin positions or flow
+//! entries.
 
 use std::net::{IpAddr, SocketAddr};
 
 use aya::programs::{ProgramFd, SchedClassifier, TestRun, TestRunOptions, TestRunResult, Xdp};
 use etherparse::{IpNumber, PacketBuilder};
 use lb_common::{Backend, Hook, Protocol, Trace, Tuple, Verdict};
-use lb_model::causes;
+use lb_model::format_error_chain;
 
 use super::{
     Datapath, DatapathError, Result,
-    load::{TC_EGRESS, TC_INGRESS, XDP, program, xdp_program},
+    load::{TC_EGRESS, TC_INGRESS, XDP, find_program, load_xdp_program},
 };
 
-/// The packet to explain: the first one of a client's flow.
+/// Describes the packet for a dry run: the first packet of a client's flow.
 #[derive(Clone, Copy, Debug)]
-pub struct Probe {
-    /// The client.
+pub struct TestPacket {
+    /// The packet's source address and port.
     pub client: SocketAddr,
-    /// Where it sends to.
+    /// The packet's destination address and port, normally a VIP and a service port.
     pub frontend: SocketAddr,
-    /// TCP (a SYN) or UDP.
+    /// The transport protocol. For TCP the packet is a SYN.
     pub protocol: Protocol,
-    /// The interface it comes in by.
+    /// Index of the interface on which the packet arrives.
     pub ifindex: u32,
-    /// That interface's hardware address.
+    /// MAC address of the ingress interface, used as the frame's destination.
     pub mac: [u8; 6],
 }
 
-/// What the program would do with it.
+/// The result of a dry run: how the BPF program would handle a packet.
 #[derive(Clone, Copy, Debug)]
 pub struct Explanation {
-    /// The way out.
+    /// The verdict that the packet would get.
     pub verdict: Verdict,
     /// Index of the service whose frontend matched.
     pub service: Option<u32>,
-    /// The slot of its table that was consulted.
+    /// Index of the consulted slot within the service's table, if a slot was consulted.
     pub slot: Option<u32>,
-    /// The backend.
+    /// The backend that would receive the packet, if any.
     pub backend: Option<Backend>,
-    /// Whether an existing flow named it, rather than a slot.
+    /// Whether the backend came from an existing flow entry instead of a slot.
     pub from_flow: bool,
-    /// The packet as it would leave, if it would be rewritten.
+    /// The packet's tuple after NAT, or `None` if it would not be rewritten.
     pub rewritten: Option<Tuple>,
-    /// The packet that it would travel in, if it would go to another node that way.
+    /// The tuple of the outer GUE header, or `None` if the packet would not be encapsulated.
     pub outer: Option<Tuple>,
-    /// The interface that it would leave by; none where the stack delivers.
-    pub egress: Option<u32>,
+    /// Index of the egress interface, or `None` if the packet would be passed to the host's stack.
+    pub egress_ifindex: Option<u32>,
 }
 
 impl Datapath {
-    /// Runs the twin on the packet that `probe` describes.
-    pub fn explain(&mut self, probe: &Probe) -> Result<Explanation> {
-        self.explain_frame(&frame(probe)?, probe.ifindex)
+    /// Builds a frame for `packet` and runs the dry-run program on it.
+    pub fn explain_packet(&mut self, packet: &TestPacket) -> Result<Explanation> {
+        self.explain_frame(&build_test_frame(packet)?, packet.ifindex)
     }
 
-    /// Runs the twin on a frame that comes in by interface `ifindex`.
+    /// Runs the dry-run program on a frame as if it had arrived on interface `ifindex`.
     pub fn explain_frame(&mut self, frame: &[u8], ifindex: u32) -> Result<Explanation> {
         let trace = self.dry_run(frame, ifindex)?;
         let verdict =
@@ -73,50 +74,55 @@ impl Datapath {
             slot: trace.slot.checked_sub(1),
             backend: backend.copied(),
             from_flow: trace.from_flow != 0,
-            rewritten: Some(trace.to).filter(|to| *to != Tuple::default()),
+            rewritten: Some(trace.translated).filter(|to| *to != Tuple::default()),
             outer: Some(trace.outer).filter(|outer| *outer != Tuple::default()),
-            egress: Some(trace.egress).filter(|&index| index != 0),
+            egress_ifindex: Some(trace.egress_ifindex).filter(|&index| index != 0),
         })
     }
 
-    /// Runs the twin on a frame and gives what it reports.
+    /// Runs the dry-run program on a frame and returns the trace that it wrote.
     fn dry_run(&mut self, frame: &[u8], ifindex: u32) -> Result<Trace> {
         self.maps.trace.set(0, Trace::default())?;
-        let xdp: &mut Xdp = program(&mut self.twin, XDP)?;
+        let xdp: &mut Xdp = find_program(&mut self.dry_run_ebpf, XDP)?;
         test_run(xdp, frame, &xdp_context(frame.len() as u32, ifindex))?;
         self.maps.trace.get(0)
     }
 
-    /// The descriptor of a hook's program, for a benchmark that calls it.
+    /// Returns a duplicate of the file descriptor of the program for `hook`, so that a benchmark
+    /// can tail-call it.
     ///
     /// # Errors
-    /// Where it is not loaded.
-    pub fn descriptor(&mut self, hook: Hook) -> Result<ProgramFd> {
-        let fd = match classifier(hook) {
-            None => xdp_program(&mut self.ebpf, true)?.fd(),
-            Some(name) => program::<SchedClassifier>(&mut self.ebpf, name)?.fd(),
+    ///
+    /// Fails if the program is not loaded.
+    pub fn program_fd(&mut self, hook: Hook) -> Result<ProgramFd> {
+        let fd = match tc_program_name(hook) {
+            None => load_xdp_program(&mut self.ebpf, true)?.fd(),
+            Some(name) => find_program::<SchedClassifier>(&mut self.ebpf, name)?.fd(),
         };
-        fd.map_err(test_failed)?.try_clone().map_err(test_failed)
+        fd.map_err(test_run_error)?
+            .try_clone()
+            .map_err(test_run_error)
     }
 
-    /// Runs the real program of `hook` on a frame that is at interface `ifindex`, with
-    /// all its effects on maps and counters, and gives what becomes of the frame.
+    /// Runs the real program for `hook` on a frame at interface `ifindex` with `BPF_PROG_TEST_RUN`.
+    /// Unlike a dry run, this updates maps and counters. Returns the program's action and the
+    /// resulting frame.
     pub fn test_run(&mut self, hook: Hook, frame: &[u8], ifindex: u32) -> Result<TestFrame> {
-        match classifier(hook) {
+        match tc_program_name(hook) {
             None => {
-                let xdp = xdp_program(&mut self.ebpf, true)?;
+                let xdp = load_xdp_program(&mut self.ebpf, true)?;
                 test_run(xdp, frame, &xdp_context(frame.len() as u32, ifindex))
             }
             Some(name) => {
-                let tc: &mut SchedClassifier = program(&mut self.ebpf, name)?;
+                let tc: &mut SchedClassifier = find_program(&mut self.ebpf, name)?;
                 test_run(tc, frame, &skb_context(ifindex))
             }
         }
     }
 }
 
-/// The classifier of a hook; none where that is XDP's.
-fn classifier(hook: Hook) -> Option<&'static str> {
+/// Returns the name of the TC program for `hook`, or `None` for XDP.
+fn tc_program_name(hook: Hook) -> Option<&'static str> {
     match hook {
         Hook::Xdp => None,
         Hook::TcIngress => Some(TC_INGRESS),
@@ -124,18 +130,18 @@ fn classifier(hook: Hook) -> Option<&'static str> {
     }
 }
 
-fn test_failed(error: impl std::error::Error) -> DatapathError {
+fn test_run_error(error: impl std::error::Error) -> DatapathError {
     DatapathError::TestRun {
-        reason: causes(error),
+        reason: format_error_chain(error),
     }
 }
 
-/// A frame after a test run.
+/// The output of a `BPF_PROG_TEST_RUN`: the program's return value and the resulting frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TestFrame {
-    /// The program's return value.
+    /// The program's return value: an XDP or TC action code.
     pub action: u32,
-    /// The frame's bytes.
+    /// The frame's bytes after the program has run.
     pub bytes: Vec<u8>,
 }
 
@@ -143,7 +149,7 @@ fn test_run<'a, P>(program: &P, frame: &'a [u8], context: &'a [u8]) -> Result<Te
 where
     P: for<'b> TestRun<Opts<'b> = TestRunOptions<'b>, Result = TestRunResult>,
 {
-    // Room for what a refusal adds in front.
+    // Leave space for the headers that an ICMP error prepends.
     let mut bytes = vec![0; frame.len() + 256];
     let result = program
         .test_run(TestRunOptions {
@@ -152,7 +158,7 @@ where
             ctx_in: Some(context),
             ..TestRunOptions::new()
         })
-        .map_err(test_failed)?;
+        .map_err(test_run_error)?;
     bytes.truncate(result.data_size_out as usize);
     Ok(TestFrame {
         action: result.return_value,
@@ -160,28 +166,29 @@ where
     })
 }
 
-/// `struct xdp_md` of a frame of `len` bytes that came in by `ifindex`.
+/// Builds the `struct xdp_md` for a frame of `len` bytes that arrives on `ifindex`.
 fn xdp_context(len: u32, ifindex: u32) -> [u8; 24] {
     let mut bytes = [0; 24];
     // data, data_end, data_meta, ingress_ifindex, rx_queue_index, egress_ifindex
-    for (at, word) in [0, len, 0, ifindex, 0, 0].into_iter().enumerate() {
-        bytes[at * 4..at * 4 + 4].copy_from_slice(&u32::to_ne_bytes(word));
+    for (index, word) in [0, len, 0, ifindex, 0, 0].into_iter().enumerate() {
+        bytes[index * 4..index * 4 + 4].copy_from_slice(&u32::to_ne_bytes(word));
     }
     bytes
 }
 
-/// `struct __sk_buff` of a frame at `ifindex`; only that field may be set, at byte 40.
+/// Builds the `struct __sk_buff` for a frame at `ifindex`. Only the `ifindex` field, at byte 40, is
+/// set.
 fn skb_context(ifindex: u32) -> [u8; 192] {
     let mut bytes = [0; 192];
     bytes[40..44].copy_from_slice(&ifindex.to_ne_bytes());
     bytes
 }
 
-fn frame(probe: &Probe) -> Result<Vec<u8>> {
-    // Locally administered; no neighbour is looked up by it.
-    const SENDER: [u8; 6] = [0x02, 0, 0, 0, 0, 1];
-    let link = PacketBuilder::ethernet2(SENDER, probe.mac);
-    let network = match (probe.client.ip(), probe.frontend.ip()) {
+fn build_test_frame(packet: &TestPacket) -> Result<Vec<u8>> {
+    // A locally administered address. It is never used for a neighbour lookup.
+    const SOURCE_MAC: [u8; 6] = [0x02, 0, 0, 0, 0, 1];
+    let link = PacketBuilder::ethernet2(SOURCE_MAC, packet.mac);
+    let network = match (packet.client.ip(), packet.frontend.ip()) {
         (IpAddr::V4(src), IpAddr::V4(dst)) => link.ipv4(src.octets(), dst.octets(), 64),
         (IpAddr::V6(src), IpAddr::V6(dst)) => link.ipv6(src.octets(), dst.octets(), 64),
         (client, frontend) => {
@@ -190,21 +197,21 @@ fn frame(probe: &Probe) -> Result<Vec<u8>> {
             });
         }
     };
-    let (from, to) = (probe.client.port(), probe.frontend.port());
+    let (src_port, dst_port) = (packet.client.port(), packet.frontend.port());
     let mut bytes = Vec::new();
-    match probe.protocol {
+    match packet.protocol {
         Protocol::Tcp => network
-            .tcp(from, to, 0, 64_240)
+            .tcp(src_port, dst_port, 0, 64_240)
             .syn()
             .write(&mut bytes, &[]),
-        Protocol::Udp => network.udp(from, to).write(&mut bytes, &[0; 8]),
+        Protocol::Udp => network.udp(src_port, dst_port).write(&mut bytes, &[0; 8]),
         Protocol::Sctp => {
-            let [a, b] = from.to_be_bytes();
-            let [c, d] = to.to_be_bytes();
+            let [a, b] = src_port.to_be_bytes();
+            let [c, d] = dst_port.to_be_bytes();
             let header = [a, b, c, d, 0, 0, 0, 0, 0, 0, 0, 0];
             network.write(&mut bytes, IpNumber::SCTP, &header)
         }
     }
-    .map_err(test_failed)?;
+    .map_err(test_run_error)?;
     Ok(bytes)
 }

@@ -1,4 +1,5 @@
-//! The records of flows, in memory that is shared with the programs, see [`lb_common::cell`].
+//! Userspace access to the flow tables, through memory shared with the BPF programs. See
+//! [`lb_common::flow_table`] for the layout.
 
 use std::{
     collections::BTreeSet,
@@ -11,284 +12,310 @@ use std::{
 
 use aya::maps::MapInfo;
 use lb_common::{
-    Addr, Bucket, Cell, Ends, Flow, FlowState, Port, Reply, ReplyBucket, Tuple, flow,
-    flow_table::{Key, Layout, WAYS, reply_buckets},
+    Addr, Flow, FlowBucket, FlowState, FlowTuples, Port, RawEntry, ReplyBucket, ReplyData, Tuple,
+    flow,
+    flow_table::{BucketLayout, HashedTuple, WAYS, reply_bucket_count},
 };
-use lb_model::causes;
+use lb_model::format_error_chain;
 
-use super::{DatapathError, Result, maps_dir, mmap_array::Words};
+use super::{DatapathError, Result, maps_dir, mmap_array::MmapArray};
 
-/// Words of what `ENDS` has of a flow.
-const ENDS: usize = size_of::<Ends>() / size_of::<u64>();
-/// Words of a tuple, of which `ENDS` begins with two.
-const TUPLE: usize = size_of::<Tuple>() / size_of::<u64>();
+/// Size of a flow's entry in the `ENDS` map, in 64-bit words.
+const FLOW_TUPLES_WORDS: usize = size_of::<FlowTuples>() / size_of::<u64>();
+/// Size of a tuple in 64-bit words. An entry of the `ENDS` map starts with two tuples.
+const TUPLE_WORDS: usize = size_of::<Tuple>() / size_of::<u64>();
 
-/// The words of a cell.
-const FIRST: usize = 0;
-const SECOND: usize = 1;
-/// Ticks after which any flow is over.
-const OVER: u32 = 1 << 20;
+/// Indices of the two words of a packed table entry.
+const WORD0: usize = 0;
+const WORD1: usize = 1;
+/// A number of ticks greater than any timeout. Subtracting it from a flow's expiry makes the flow
+/// expired.
+const FORCE_EXPIRY_TICKS: u32 = 1 << 20;
 
-/// The tables `FLOWS`, `ENDS` and `REPLIES` of a datapath.
-pub struct Records {
-    flows: Table<Bucket>,
-    ends: Words,
-    replies: Table<ReplyBucket>,
-    /// What the cells' places go by.
-    secret: Words,
+/// Memory-mapped access to a datapath's connection tracking tables: `FLOWS`, `ENDS` and `REPLIES`.
+pub struct FlowTables {
+    flows: BucketTable<FlowBucket>,
+    tuples: MmapArray,
+    replies: BucketTable<ReplyBucket>,
+    /// The random hash key that determines each tuple's buckets.
+    secret: MmapArray,
 }
 
-/// A table of buckets.
-struct Table<B> {
-    words: Words,
-    cells: u32,
+/// A memory-mapped hash table whose buckets have the layout `B`.
+struct BucketTable<B> {
+    words: MmapArray,
+    capacity: u32,
     layout: PhantomData<B>,
 }
 
-/// What they have of one flow.
+/// A snapshot of everything that the flow tables store about one flow.
 #[derive(Clone, Copy, Debug)]
-pub struct Record {
-    place: u32,
-    cell: Cell,
-    /// The client's packet.
+pub struct StoredFlow {
+    index: u32,
+    raw_entry: RawEntry,
+    /// The flow's tuple as sent by the client.
     pub tuple: Tuple,
-    /// Its replies, where they are looked up.
-    pub reply: Option<Tuple>,
-    /// Until when they need not keep it fresh, see [`flow::fresh_until`].
-    pub fresh_until: u32,
-    to: Tuple,
-    /// What is known of it.
+    /// The tuple of the backend's replies, if the flow has an entry in the reply table.
+    pub reply_tuple: Option<Tuple>,
+    /// The tick until which replies may skip refreshing the flow, see [`flow::skip_refresh_until`].
+    pub skip_refresh_until: u32,
+    translated: Tuple,
+    /// The decoded flow entry: backend id, state and expiry.
     pub flow: Flow,
-    /// Index of its service.
+    /// Index of the flow's service.
     pub service: u32,
 }
 
-/// A cell that somebody has in hand, by its place.
+/// Identifies a table entry that a writer has locked, by table and index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Stuck {
-    /// In `FLOWS`.
+pub(super) enum LockedEntry {
+    /// The index of a locked entry in the `FLOWS` table.
     Flow(u32),
-    /// In `REPLIES`.
+    /// The index of a locked entry in the `REPLIES` table.
     Reply(u32),
 }
 
-impl Record {
-    /// The source that the backend sees in place of the client, of a flow by `nat`.
-    pub fn snat(&self) -> Option<(Addr, Port)> {
-        let nat = self.flow.state.has(FlowState::NAT);
-        nat.then_some((self.to.src, self.to.src_port))
+impl StoredFlow {
+    /// Returns the source address and port that the backend sees, or `None` if the flow is not
+    /// source-NATed.
+    pub fn snat_endpoint(&self) -> Option<(Addr, Port)> {
+        let nat = self.flow.state.contains(FlowState::NAT);
+        nat.then_some((self.translated.src, self.translated.src_port))
     }
 
-    /// Whether a backend on this node sees it from another port than its client's.
-    pub(super) fn has_another_port(&self) -> bool {
-        self.snat().is_some_and(|(addr, _)| addr == self.tuple.src)
+    /// Returns whether the flow keeps the client's address but has its source port remapped, which
+    /// happens only towards local backends.
+    pub(super) fn has_remapped_client_port(&self) -> bool {
+        self.snat_endpoint()
+            .is_some_and(|(addr, _)| addr == self.tuple.src)
     }
 }
 
-impl Records {
-    /// The tables of the datapath that is pinned below `pin_dir`.
+impl FlowTables {
+    /// Opens and memory-maps the flow tables pinned below `pin_dir`.
     pub fn open(pin_dir: &Path) -> Result<Self> {
         let dir = maps_dir(pin_dir);
-        let buckets = pinned_buckets(&dir)?.ok_or_else(|| DatapathError::Object {
-            what: format!("map FLOWS below {}", dir.display()),
-        })?;
+        let buckets =
+            pinned_bucket_count(&dir)?.ok_or_else(|| DatapathError::MissingFromObject {
+                what: format!("map FLOWS below {}", dir.display()),
+            })?;
         Ok(Self {
-            flows: Table::open(&dir, "FLOWS", buckets)?,
-            ends: Words::open(&dir, "ENDS")?,
-            replies: Table::open(&dir, "REPLIES", reply_buckets(buckets))?,
-            secret: Words::open(&dir, "SECRET")?,
+            flows: BucketTable::open(&dir, "FLOWS", buckets)?,
+            tuples: MmapArray::open_pinned(&dir, "ENDS")?,
+            replies: BucketTable::open(&dir, "REPLIES", reply_bucket_count(buckets))?,
+            secret: MmapArray::open_pinned(&dir, "SECRET")?,
         })
     }
 
-    /// The flows that are recorded, also those that are over. Others come and go meanwhile.
-    pub fn iter(&self) -> impl Iterator<Item = Record> {
-        (0..self.flows.cells).filter_map(|place| self.read(place))
+    /// Iterates over all stored flows, including expired ones. The BPF programs may add and remove
+    /// flows during the iteration.
+    pub fn iter(&self) -> impl Iterator<Item = StoredFlow> {
+        (0..self.flows.capacity).filter_map(|index| self.read_flow(index))
     }
 
-    /// That of a client's packet, if there is one, be it of a flow that is over.
-    pub fn get(&self, client: &Tuple) -> Option<Record> {
-        let buckets = self.flows.cells / WAYS;
-        let key = Key::new(client, self.secret.get(0), buckets);
-        let places = [key.first, key.second].into_iter();
-        let places = places.flat_map(|bucket| (0..WAYS).map(move |way| bucket * WAYS + way));
-        let mut records = places.filter_map(|place| self.read(place));
-        records.find(|record| record.tuple == *client)
+    /// Looks up a flow by the client's tuple. An expired flow is returned too.
+    pub fn get(&self, client: &Tuple) -> Option<StoredFlow> {
+        let buckets = self.flows.capacity / WAYS;
+        let key = HashedTuple::new(client, self.secret.get(0), buckets);
+        let indices = [key.first_bucket, key.second_bucket].into_iter();
+        let indices = indices.flat_map(|bucket| (0..WAYS).map(move |way| bucket * WAYS + way));
+        let mut candidates = indices.filter_map(|index| self.read_flow(index));
+        candidates.find(|stored| stored.tuple == *client)
     }
 
-    /// The tuples of the replies that are looked up.
-    pub fn replies(&self) -> impl Iterator<Item = Tuple> {
-        self.iter().filter_map(|record| record.reply)
+    /// Iterates over the reply tuples of all flows that have an entry in the reply table.
+    pub fn reply_tuples(&self) -> impl Iterator<Item = Tuple> {
+        self.iter().filter_map(|stored| stored.reply_tuple)
     }
 
-    /// Removes a record, unless it has changed since it was read; tells whether it did.
-    pub fn remove(&self, record: &Record) -> bool {
-        let place = record.place;
-        let Cell([first, second]) = record.cell;
-        // A client's packet finds it expired then, and puts another in its place; a backend's
-        // would keep it fresh. Either changes it.
-        let over = Flow {
-            expires: record.flow.expires.wrapping_sub(OVER),
-            ..record.flow
+    /// Removes a flow unless its entry has changed since it was read. Returns whether it was
+    /// removed.
+    pub fn remove(&self, stored: &StoredFlow) -> bool {
+        let index = stored.index;
+        let RawEntry([word0, word1]) = stored.raw_entry;
+        // Mark the flow as expired first. A concurrent client packet then replaces it and a reply
+        // refreshes it; either changes the entry, so that the removal fails.
+        let expired = Flow {
+            expires: stored.flow.expires.wrapping_sub(FORCE_EXPIRY_TICKS),
+            ..stored.flow
         };
         let flows = &self.flows;
-        let removed = flows.exchange(place, SECOND, second, over.cell(first).0[1])
-            && flows.exchange(place, FIRST, first, Cell::BUSY);
+        let removed = flows.compare_and_swap(index, WORD1, word1, expired.to_entry(word0).0[1])
+            && flows.compare_and_swap(index, WORD0, word0, RawEntry::BUSY);
         if removed {
-            let [_, reply] = self.service_and_reply(place);
-            self.withdraw(reply, place);
-            flows.free(place);
+            let [_, reply_index] = self.read_service_and_reply_index(index);
+            self.remove_reply_entry(reply_index, index);
+            flows.free_entry(index);
         }
         removed
     }
 
-    /// Frees the cells that somebody has had in hand since `before`, which was killed then: it takes
-    /// less than a moment. Leaves there which ones are in somebody's hand now.
-    pub(super) fn free_stuck(&self, before: &mut BTreeSet<Stuck>) {
-        let flows = (0..self.flows.cells).map(Stuck::Flow);
-        let replies = (0..self.replies.cells).map(Stuck::Reply);
-        let stuck = flows
+    /// Frees the entries that were already locked at the previous call and still are. A lock is
+    /// normally held only for an instant, so its holder must have been killed. Replaces
+    /// `previously_locked` with the entries that are locked now.
+    pub(super) fn free_abandoned_locks(&self, previously_locked: &mut BTreeSet<LockedEntry>) {
+        let flows = (0..self.flows.capacity).map(LockedEntry::Flow);
+        let replies = (0..self.replies.capacity).map(LockedEntry::Reply);
+        let locked = flows
             .chain(replies)
-            .filter(|&it| self.in_hand(it).is_some());
-        let stuck: BTreeSet<Stuck> = stuck.collect();
-        for &it in before.intersection(&stuck) {
-            let Some(first) = self.in_hand(it) else {
+            .filter(|&entry| self.word0_if_locked(entry).is_some());
+        let locked: BTreeSet<LockedEntry> = locked.collect();
+        for &entry in previously_locked.intersection(&locked) {
+            let Some(word0) = self.word0_if_locked(entry) else {
                 continue;
             };
-            // What led to it is stray from then on.
-            match it {
-                Stuck::Flow(place) => self.flows.exchange(place, FIRST, first, Cell::FREE),
-                Stuck::Reply(place) => self.replies.exchange(place, FIRST, first, Cell::FREE),
+            // A reply entry that pointed to a freed flow becomes an orphan, which a later sweep
+            // removes.
+            match entry {
+                LockedEntry::Flow(index) => {
+                    self.flows
+                        .compare_and_swap(index, WORD0, word0, RawEntry::FREE)
+                }
+                LockedEntry::Reply(index) => {
+                    self.replies
+                        .compare_and_swap(index, WORD0, word0, RawEntry::FREE)
+                }
             };
         }
-        *before = stuck;
+        *previously_locked = locked;
     }
 
-    /// The first word of a cell that is about to be somebody's, or nobody's.
-    fn in_hand(&self, it: Stuck) -> Option<u64> {
-        let (first, given_up) = match it {
-            Stuck::Flow(place) => (self.flows.first(place), false),
-            Stuck::Reply(place) => {
-                let first = self.replies.first(place);
-                // Most are free, and their lines far away.
-                let given_up = || self.replies.cell(place).0[1] == Reply::GIVEN_UP;
-                (first, first != Cell::FREE && given_up())
+    /// Returns word 0 of `entry` if a writer has locked the entry to fill or free it.
+    fn word0_if_locked(&self, entry: LockedEntry) -> Option<u64> {
+        let (word0, is_released) = match entry {
+            LockedEntry::Flow(index) => (self.flows.read_word0(index), false),
+            LockedEntry::Reply(index) => {
+                let word0 = self.replies.read_word0(index);
+                // Check word 0 first: most entries are free, and word 1 is in another cache line.
+                let is_released = || self.replies.read_entry(index).0[1] == ReplyData::RELEASED;
+                (word0, word0 != RawEntry::FREE && is_released())
             }
         };
-        (first == Cell::BUSY || given_up).then_some(first)
+        (word0 == RawEntry::BUSY || is_released).then_some(word0)
     }
 
-    /// Removes what leads to flows that are no more; tells how much that was.
-    pub fn remove_stray(&self) -> usize {
-        let strays = (0..self.replies.cells).filter(|&reply| {
-            let first = self.replies.first(reply);
-            if !Cell([first, 0]).is_taken() {
+    /// Removes reply entries whose flow no longer exists. Returns the number removed.
+    pub fn remove_orphaned_replies(&self) -> usize {
+        let orphans = (0..self.replies.capacity).filter(|&reply_index| {
+            let word0 = self.replies.read_word0(reply_index);
+            if !RawEntry([word0, 0]).is_occupied() {
                 return false;
             }
-            let owner = self.replies.cell(reply).0[1] as u32;
-            let leads = || {
-                let flow = self.flows.cell(owner);
-                // Who has taken a flow's cell sees to what leads there.
-                flow.0[0] == Cell::BUSY
-                    || flow.is_taken() && self.service_and_reply(owner)[1] == reply
+            let flow_index = self.replies.read_entry(reply_index).0[1] as u32;
+            let has_flow = || {
+                let flow = self.flows.read_entry(flow_index);
+                // The writer that has locked a flow entry is responsible for its reply entry.
+                flow.0[0] == RawEntry::BUSY
+                    || flow.is_occupied()
+                        && self.read_service_and_reply_index(flow_index)[1] == reply_index
             };
-            owner < self.flows.cells && !leads() && self.withdraw(reply, owner)
+            flow_index < self.flows.capacity
+                && !has_flow()
+                && self.remove_reply_entry(reply_index, flow_index)
         });
-        strays.count()
+        orphans.count()
     }
 
-    fn read(&self, place: u32) -> Option<Record> {
-        let cell = self.flows.cell(place);
-        if !cell.is_taken() {
+    fn read_flow(&self, index: u32) -> Option<StoredFlow> {
+        let raw_entry = self.flows.read_entry(index);
+        if !raw_entry.is_occupied() {
             return None;
         }
-        let start = place as usize * ENDS;
+        let start = index as usize * FLOW_TUPLES_WORDS;
         let tuple = |n: usize| {
-            let words: [u64; TUPLE] =
-                std::array::from_fn(|word| self.ends.get(start + n * TUPLE + word));
+            let words: [u64; TUPLE_WORDS] =
+                std::array::from_fn(|word| self.tuples.get(start + n * TUPLE_WORDS + word));
             Tuple::from_words(words)
         };
-        let to = tuple(1);
-        let [service, reply] = self.service_and_reply(place);
-        let leads = self.replies.cell(reply);
-        let looked_up = leads.is_taken() && leads.0[1] as u32 == place;
-        let record = Record {
-            place,
-            cell,
+        let translated = tuple(1);
+        let [service, reply_index] = self.read_service_and_reply_index(index);
+        let reply_entry = self.replies.read_entry(reply_index);
+        let has_reply_entry = reply_entry.is_occupied() && reply_entry.0[1] as u32 == index;
+        let stored = StoredFlow {
+            index,
+            raw_entry,
             tuple: tuple(0),
-            reply: looked_up.then(|| to.reversed()),
-            fresh_until: leads.0[0] as u32 & flow::TICK,
-            to,
-            flow: Flow::read(cell),
+            reply_tuple: has_reply_entry.then(|| translated.reversed()),
+            skip_refresh_until: reply_entry.0[0] as u32 & flow::TICK_MASK,
+            translated,
+            flow: Flow::from_entry(raw_entry),
             service,
         };
-        // Else it is another's by now.
-        let mark = self.flows.cell(place).0[0] & Cell::MARK;
-        (mark == cell.0[0] & Cell::MARK).then_some(record)
+        // Discard the result if the entry was reused for another flow while it was being read.
+        let fingerprint = self.flows.read_entry(index).0[0] & RawEntry::FINGERPRINT_MASK;
+        (fingerprint == raw_entry.0[0] & RawEntry::FINGERPRINT_MASK).then_some(stored)
     }
 
-    /// What follows the tuples in an entry of `ENDS`.
-    fn service_and_reply(&self, place: u32) -> [u32; 2] {
-        let word = self.ends.get(place as usize * ENDS + 2 * TUPLE);
+    /// Reads the service index and the reply entry index of the flow at `index` from the `ENDS`
+    /// map.
+    fn read_service_and_reply_index(&self, index: u32) -> [u32; 2] {
+        let word = self
+            .tuples
+            .get(index as usize * FLOW_TUPLES_WORDS + 2 * TUPLE_WORDS);
         let [a, b, c, d, e, f, g, h] = word.to_ne_bytes();
         [[a, b, c, d], [e, f, g, h]].map(u32::from_ne_bytes)
     }
 
-    fn withdraw(&self, reply: u32, owner: u32) -> bool {
+    fn remove_reply_entry(&self, reply_index: u32, flow_index: u32) -> bool {
         let replies = &self.replies;
-        let cell = replies.cell(reply);
-        let owned = cell.is_taken() && cell.0[1] as u32 == owner;
-        let withdrawn = owned && replies.exchange(reply, SECOND, cell.0[1], Reply::GIVEN_UP);
-        if withdrawn {
-            replies.free(reply);
+        let raw_entry = replies.read_entry(reply_index);
+        let belongs_to_flow = raw_entry.is_occupied() && raw_entry.0[1] as u32 == flow_index;
+        let released = belongs_to_flow
+            && replies.compare_and_swap(reply_index, WORD1, raw_entry.0[1], ReplyData::RELEASED);
+        if released {
+            replies.free_entry(reply_index);
         }
-        withdrawn
+        released
     }
 }
 
-impl<B: Layout> Table<B> {
+impl<B: BucketLayout> BucketTable<B> {
     fn open(dir: &Path, name: &'static str, buckets: u32) -> Result<Self> {
         Ok(Self {
-            words: Words::open(dir, name)?,
-            cells: buckets * WAYS,
+            words: MmapArray::open_pinned(dir, name)?,
+            capacity: buckets * WAYS,
             layout: PhantomData,
         })
     }
 
-    /// Where the words of a cell stand.
-    fn places(place: u32) -> [usize; 2] {
-        let (bucket, way) = ((place / WAYS) as usize, (place % WAYS) as usize);
-        let first = way * B::FIRST_STEP;
-        let second = B::SECOND + way * B::SECOND_STEP;
-        [bucket * B::WORDS + first, bucket * B::WORDS + second]
+    /// Returns the positions in the mapped array of the two words of the entry at `index`.
+    fn word_offsets(index: u32) -> [usize; 2] {
+        let (bucket, way) = ((index / WAYS) as usize, (index % WAYS) as usize);
+        let word0 = way * B::WORD0_STRIDE;
+        let word1 = B::WORD1_OFFSET + way * B::WORD1_STRIDE;
+        [bucket * B::WORDS + word0, bucket * B::WORDS + word1]
     }
 
-    fn first(&self, place: u32) -> u64 {
-        self.words.get(Self::places(place)[FIRST])
+    fn read_word0(&self, index: u32) -> u64 {
+        self.words.get(Self::word_offsets(index)[WORD0])
     }
 
-    fn cell(&self, place: u32) -> Cell {
-        let [first, second] = Self::places(place);
-        Cell([self.words.get(first), self.words.get(second)])
+    fn read_entry(&self, index: u32) -> RawEntry {
+        let [word0, word1] = Self::word_offsets(index);
+        RawEntry([self.words.get(word0), self.words.get(word1)])
     }
 
-    /// Puts another one in place of a word of a cell, unless it has changed; tells whether it did.
-    fn exchange(&self, place: u32, word: usize, old: u64, new: u64) -> bool {
-        self.words.exchange(Self::places(place)[word], old, new)
+    /// Atomically replaces one word of the entry at `index` if it still equals `old`. Returns
+    /// whether it was replaced.
+    fn compare_and_swap(&self, index: u32, word: usize, old: u64, new: u64) -> bool {
+        self.words
+            .compare_and_swap(Self::word_offsets(index)[word], old, new)
     }
 
-    /// Gives a cell up that nobody else has.
-    fn free(&self, place: u32) {
-        self.words.set(Self::places(place)[FIRST], Cell::FREE);
+    /// Marks the entry at `index` as free. The caller must have locked it.
+    fn free_entry(&self, index: u32) {
+        self.words
+            .set(Self::word_offsets(index)[WORD0], RawEntry::FREE);
     }
 }
 
-/// Removes the tables that are pinned in `dir`, if they are.
-pub(super) fn unpin(dir: &Path) -> Result<()> {
+/// Removes the pins of the flow tables in `dir`. Missing pins are ignored.
+pub(super) fn unpin_flow_tables(dir: &Path) -> Result<()> {
     for name in ["FLOWS", "ENDS", "REPLIES"] {
         let path = dir.join(name);
         match fs::remove_file(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(DatapathError::file(&path)(error));
+                return Err(DatapathError::from_io_error(&path)(error));
             }
             _ => {}
         }
@@ -296,20 +323,21 @@ pub(super) fn unpin(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Entries of the tables that are pinned in `dir`; none where there are none.
-pub(super) fn pinned_buckets(dir: &Path) -> Result<Option<u32>> {
+/// Returns the number of buckets of the flow table pinned in `dir`, or `None` if none is pinned.
+pub(super) fn pinned_bucket_count(dir: &Path) -> Result<Option<u32>> {
     let path = dir.join("FLOWS");
     if !path.exists() {
         return Ok(None);
     }
     let info = MapInfo::from_pin(&path).map_err(|error| DatapathError::Map {
         map: "FLOWS",
-        reason: causes(&error),
+        reason: format_error_chain(&error),
     })?;
     Ok(Some(info.max_entries()))
 }
 
-/// A number that nobody can guess: the standard library keys its hash tables with such.
-pub(super) fn random() -> u64 {
+/// Returns an unpredictable non-zero number, derived from the random keys of the standard library's
+/// hasher.
+pub(super) fn random_secret() -> u64 {
     RandomState::new().hash_one(0_u64) | 1
 }

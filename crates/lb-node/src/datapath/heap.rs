@@ -1,14 +1,14 @@
-//! Memory that was needed for a moment.
-#![allow(unsafe_code, reason = "a function of the C library")]
+//! Returns freed heap memory to the operating system.
+#![allow(unsafe_code, reason = "calls a C library function")]
 
-/// Gives free memory back to the system: what reading the kernel's types for the loader leaves is
-/// most of what an agent with few services would hold, and compiling everything leaves as much as
-/// it comes to.
+/// Returns free heap memory to the operating system. Without this, the memory freed after parsing
+/// the kernel's BTF would be most of a small agent's footprint, and a full compile leaves as much
+/// free memory as its result takes.
 ///
-/// glibc keeps what is free below anything in use, unless it is asked (`malloc_trim(3)`). With musl
-/// there is nothing to ask, and no need: an idle agent holds 4 MiB either way.
-pub fn give_back() {
-    // SAFETY: it has no conditions, and allocations stay where they are.
+/// glibc keeps free memory that lies below any live allocation until `malloc_trim(3)` is called.
+/// musl has no such call and does not need one: an idle agent uses 4 MiB with either library.
+pub fn trim_heap() {
+    // SAFETY: `malloc_trim` has no preconditions and does not move allocations.
     #[cfg(target_env = "gnu")]
     unsafe {
         nix::libc::malloc_trim(0)

@@ -1,56 +1,61 @@
-//! The agent's share in tracking host flows, see [`lb_common::host_flow`]: it adopts connections that
-//! are older than the programs' view of them, and removes expired ones.
+//! The agent's part of tracking the host's own connections, see [`lb_common::host_flow`]. It adopts
+//! connections that were opened before the BPF programs could see them, and removes expired ones.
 
 use std::path::Path;
 
 use aya::maps::{HashMap, MapData};
-use lb_common::{AddressUse, FlowState, Frontend, HostFlow, Port, Protocol, Tuple};
+use lb_common::{AddressRoles, FlowState, Frontend, HostFlow, Port, Protocol, Tuple};
 
 use super::{
-    Datapath, DatapathError, Records, Result, mmap_array::Words, named_map::Named, read::now,
+    Datapath, DatapathError, FlowTables, Result, mmap_array::MmapArray, named_map::NamedMap,
+    read::current_tick,
 };
 use crate::{
     compile::image::MapImage,
     net::{self, Connection},
 };
 
-/// The maps of host flows.
+/// Handles to the maps that track the connections of the host's own network stack.
 pub(super) struct HostFlows {
-    flows: Named<HashMap<MapData, Tuple, HostFlow>>,
-    ports: Named<HashMap<MapData, Tuple, u16>>,
-    adoptions: Words,
+    flows: NamedMap<HashMap<MapData, Tuple, HostFlow>>,
+    ports: NamedMap<HashMap<MapData, Tuple, u16>>,
+    adoption_counter: MmapArray,
 }
 
 impl HostFlows {
     /// Opens the maps that are pinned in `dir`.
     pub(super) fn open(dir: &Path) -> Result<Self> {
         Ok(Self {
-            flows: Named::open(dir, "HOST_FLOWS")?,
-            ports: Named::open(dir, "HOST_PORTS")?,
-            adoptions: Words::open(dir, "ADOPTIONS")?,
+            flows: NamedMap::open_pinned(dir, "HOST_FLOWS")?,
+            ports: NamedMap::open_pinned(dir, "HOST_PORTS")?,
+            adoption_counter: MmapArray::open_pinned(dir, "ADOPTIONS")?,
         })
     }
 
-    /// Adopts the stack's connections that use an address or a frontend of `image`. Returns whether
-    /// netfilter carries any connection to a frontend.
-    fn adopt(&mut self, image: &MapImage, records: &Records) -> Result<bool> {
+    /// Adds entries for the host's existing connections that use an address or a frontend of
+    /// `image`. Returns whether netfilter carries any connection to a frontend.
+    fn adopt_connections(&mut self, image: &MapImage, flow_tables: &FlowTables) -> Result<bool> {
         let mut found = Vec::new();
         let mut collect = |connection: Connection| {
             let tuples = inbound_tuples(&connection, image);
             found.extend(tuples.map(|inbound| (inbound, connection.established)));
         };
         let listed = net::visit_conntrack(&mut collect).and(net::visit_sockets(&mut collect));
-        let now = now()?;
+        let now = current_tick()?;
         let mut to_frontends = false;
         for (inbound, established) in found {
-            // Conntrack keeps entries of dead connections, whose tuple may be Naru's by now.
-            if records.get(&inbound).is_none() {
-                to_frontends |= image.frontends.contains_key(&destination(&inbound));
-                self.insert_missing(inbound, established, now)?;
+            // Conntrack keeps entries of dead connections, whose tuple may belong to one of Naru's
+            // flows by now.
+            if flow_tables.get(&inbound).is_none() {
+                to_frontends |= image
+                    .frontends
+                    .contains_key(&destination_as_frontend(&inbound));
+                self.insert_if_untracked(inbound, established, now)?;
             }
         }
         if to_frontends {
-            self.adoptions.set(0, self.adoptions.get(0) + 1);
+            self.adoption_counter
+                .set(0, self.adoption_counter.get(0) + 1);
         }
         listed.map_err(|error| DatapathError::Map {
             map: "HOST_FLOWS",
@@ -59,9 +64,9 @@ impl HostFlows {
         Ok(to_frontends)
     }
 
-    fn insert_missing(&mut self, inbound: Tuple, established: bool, now: u32) -> Result<()> {
+    fn insert_if_untracked(&mut self, inbound: Tuple, established: bool, now: u32) -> Result<()> {
         let translated = self.ports.map.get(&inbound.reversed(), 0).is_ok();
-        if translated || self.get_live(&inbound, now).is_some() {
+        if translated || self.get_unexpired(&inbound, now).is_some() {
             return Ok(());
         }
         let state = match established {
@@ -73,36 +78,37 @@ impl HostFlows {
         self.flows.insert(inbound, flow)
     }
 
-    fn get_live(&self, inbound: &Tuple, now: u32) -> Option<HostFlow> {
+    fn get_unexpired(&self, inbound: &Tuple, now: u32) -> Option<HostFlow> {
         let flow = self.flows.map.get(inbound, 0).ok();
         flow.filter(|flow| !flow.is_expired(now))
     }
 
-    /// Removes expired host flows, so that the LRU map does not evict idle connections in their place.
-    pub(super) fn sweep(
+    /// Removes expired host flows, so that the LRU map does not evict idle but open connections
+    /// instead.
+    pub(super) fn remove_expired(
         &mut self,
         now: u32,
         is_frontend: impl Fn(&Frontend) -> bool,
     ) -> Result<()> {
-        let adoptions = self.adoptions.get(0);
+        let adoptions = self.adoption_counter.get(0);
         let mut to_frontends = false;
         let tuples: Vec<Tuple> = self.flows.map.keys().filter_map(Result::ok).collect();
         for inbound in tuples {
-            match self.get_live(&inbound, now) {
-                Some(_) => to_frontends |= is_frontend(&destination(&inbound)),
+            match self.get_unexpired(&inbound, now) {
+                Some(_) => to_frontends |= is_frontend(&destination_as_frontend(&inbound)),
                 None => self.flows.remove(&inbound)?,
             }
         }
         if !to_frontends {
-            // The exchange fails if the agent has adopted more in the meantime.
-            self.adoptions.exchange(0, adoptions, 0);
+            // The compare-and-swap fails if the agent has adopted more connections in the meantime.
+            self.adoption_counter.compare_and_swap(0, adoptions, 0);
         }
         let tuples: Vec<Tuple> = self.ports.map.keys().filter_map(Result::ok).collect();
         for outbound in tuples {
             let flow = self.ports.map.get(&outbound, 0).ok().and_then(|wire_port| {
                 let mut inbound = outbound.reversed();
-                inbound.dst_port = Port::from_word(wire_port);
-                self.get_live(&inbound, now)
+                inbound.dst_port = Port::from_network_order(wire_port);
+                self.get_unexpired(&inbound, now)
             });
             if flow.is_none_or(|flow| flow.stack_port() != outbound.src_port) {
                 self.ports.remove(&outbound)?;
@@ -113,12 +119,12 @@ impl HostFlows {
 }
 
 impl Datapath {
-    /// Adopts the stack's open connections, before Naru takes packets by `image`. Returns whether
-    /// netfilter carries any connection to a frontend.
+    /// Starts tracking the host's open connections before Naru intercepts packets according to
+    /// `image`. Returns whether netfilter carries any connection to a frontend.
     ///
     /// A failure must not keep Services from working, so it is only logged.
     pub(super) fn adopt_host_flows(&mut self, image: &MapImage) -> bool {
-        let adopted = self.host_flows.adopt(image, &self.records);
+        let adopted = self.host_flows.adopt_connections(image, &self.flow_tables);
         adopted.unwrap_or_else(|error| {
             tracing::warn!(
                 "{error}; connections that were open before Naru served their address may break \
@@ -134,11 +140,17 @@ fn inbound_tuples(connection: &Connection, image: &MapImage) -> impl Iterator<It
     let Connection {
         original, reply, ..
     } = *connection;
-    let is_dnat = destination(&original) != destination(&reply.reversed());
-    let to_frontend = is_dnat && image.frontends.contains_key(&destination(&original));
+    let is_dnat = destination_as_frontend(&original) != destination_as_frontend(&reply.reversed());
+    let to_frontend = is_dnat
+        && image
+            .frontends
+            .contains_key(&destination_as_frontend(&original));
     let usage = image.addresses.get(&reply.dst).copied().unwrap_or_default();
-    let to_shared_address = (usage.contains(AddressUse::SNAT) || usage.contains(AddressUse::HOST))
-        && !image.primaries.contains_key(&destination(&reply));
+    let to_shared_address = (usage.contains(AddressRoles::SNAT)
+        || usage.contains(AddressRoles::HOST))
+        && !image
+            .stateless_rev_nat
+            .contains_key(&destination_as_frontend(&reply));
     let tuples = [
         to_frontend.then_some(original),
         to_shared_address.then_some(reply),
@@ -146,6 +158,6 @@ fn inbound_tuples(connection: &Connection, image: &MapImage) -> impl Iterator<It
     tuples.into_iter().flatten()
 }
 
-fn destination(tuple: &Tuple) -> Frontend {
+fn destination_as_frontend(tuple: &Tuple) -> Frontend {
     Frontend::new(tuple.dst, tuple.dst_port, tuple.protocol)
 }

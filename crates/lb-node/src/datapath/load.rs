@@ -1,4 +1,4 @@
-//! Loading the programs over new or pinned maps.
+//! Loads the BPF object, creating its maps or reusing the pinned ones.
 
 use std::{
     os::{fd::AsRawFd, unix::net::UnixDatagram},
@@ -11,170 +11,174 @@ use aya::{
     programs::{Program, Xdp},
 };
 use lb_common::{
-    Addr, AddressUse, Affinity, Backend, Bucket, Claim, ClaimCount, Client, Device, Direct, Ends,
-    Entry, Frontend, HostFlow, Near, NearFrontend, NodePortUse, Peer, Primary, ReplyBucket, Socket,
+    Addr, AddressRoles, Affinity, ArpNdpCounters, Backend, CachedDevice, CachedFrontend, Claim,
+    Device, FlowBucket, FlowTuples, Frontend, FrontendValue, HostFlow, NodePortState,
+    PodIpConnection, ReplyBucket, ServiceClient, SocketKey, SocketTranslation, StatelessRevNat,
     Stats, Trace, Tuple, VerdictCount, config, filter, flow,
-    flow_table::{self, WAYS, reply_buckets},
+    flow_table::{self, WAYS, reply_bucket_count},
     reply_filter,
 };
-use lb_model::causes;
+use lb_model::format_error_chain;
 
 use super::{
-    DatapathError, GoneFlows, Options, Result, btf, flow_maps,
-    mmap_array::Words,
-    named_map::{Mirror, Named},
+    DatapathError, Options, RemovedBackendPolicy, Result, btf, flow_maps,
+    mmap_array::MmapArray,
+    named_map::{MirroredMap, NamedMap},
     preflight::kernel_version,
 };
 
-/// Directory of the pinned links, below the pin directory; it has no ABI version, since
-/// links are handed from one version's programs to the next one's.
-pub(super) const LINKS: &str = "links";
-/// Programs by name, the reverse path first: the order in which they are replaced.
+/// Name of the subdirectory of the pin directory that holds the pinned links. It has no ABI
+/// version, because an upgrade reuses the links for the new programs.
+pub(super) const LINKS_DIR: &str = "links";
+/// Name of the TC egress program. It handles replies, so it is attached or replaced before the
+/// other programs.
 pub(super) const TC_EGRESS: &str = "naru_tc_egress";
-/// See [`TC_EGRESS`].
+/// Name of the TC ingress program.
 pub(super) const TC_INGRESS: &str = "naru_tc_ingress";
-/// The same for interfaces whose packets have no link header.
-pub(super) const TC_EGRESS_IP: &str = "naru_tc_egress_ip";
-/// See [`TC_EGRESS_IP`].
-pub(super) const TC_INGRESS_IP: &str = "naru_tc_ingress_ip";
-/// On the host's ends of pods' cables.
+/// Name of the TC egress program for layer 3 interfaces, which have no link-layer header.
+pub(super) const TC_EGRESS_L3: &str = "naru_tc_egress_ip";
+/// Name of the TC ingress program for layer 3 interfaces, which have no link-layer header.
+pub(super) const TC_INGRESS_L3: &str = "naru_tc_ingress_ip";
+/// Name of the TC program that handles packets from a pod, on the host end of the pod's veth pair.
 pub(super) const TC_FROM_POD: &str = "naru_tc_from_pod";
-/// See [`TC_FROM_POD`].
+/// Name of the TC program that handles packets to a pod, on the host end of the pod's veth pair.
 pub(super) const TC_TO_POD: &str = "naru_tc_to_pod";
-/// See [`TC_EGRESS`].
+/// Name of the XDP program for native mode.
 pub(super) const XDP: &str = "naru_xdp";
-/// The same for interfaces whose driver has no XDP.
+/// Name of the XDP program for generic mode, used on interfaces whose driver does not support XDP.
 pub(super) const XDP_GENERIC: &str = "naru_xdp_generic";
 
-/// A map that is pinned: its name, the sizes of its keys and values, and its capacity; none for the
-/// tables of flows, of which that is the operator's choice.
-type Pinned = (&'static str, usize, usize, Option<usize>);
+/// The expected shape of a pinned map: name, key size, value size and capacity. The capacity is
+/// `None` for the flow tables, whose size the operator chooses.
+type PinnedMapSpec = (&'static str, usize, usize, Option<usize>);
 
-const PINNED: [Pinned; 38] = [
-    hash::<Addr, AddressUse>("ADDRESSES", config::MAX_ADDRESSES),
-    hash::<Frontend, Entry>("FRONTENDS", config::MAX_FRONTENDS),
-    array::<[u64; NearFrontend::WORDS]>("NEAR_FRONTENDS", 1),
-    hash::<Frontend, NodePortUse>("NODE_PORTS", config::MAX_FRONTENDS),
-    hash::<Frontend, u32>("INTERNAL", config::MAX_INTERNAL),
-    array::<[u64; config::MAX_TABLES]>("SERVICES", 1),
-    array::<[u64; config::MAX_SLOTS]>("SLOTS", 1),
-    array::<u64>("TURNS", config::MAX_TURNS),
-    array::<u32>("AFFINITY_TICKS", config::MAX_SERVICES),
-    hash::<Client, Affinity>("AFFINITY", config::MAX_AFFINE_CLIENTS),
-    hash::<Socket, Peer>("SOCKETS", config::MAX_SOCKETS),
-    hash::<Key<Client>, u32>("SOURCES", config::MAX_SOURCES),
-    array::<Backend>("BACKENDS", config::MAX_BACKENDS),
-    hash::<Frontend, Primary>("PRIMARIES", config::MAX_PRIMARIES),
-    hash::<Tuple, Direct>("DIRECT", config::MAX_DIRECT),
-    hash::<Tuple, HostFlow>("HOST_FLOWS", config::MAX_HOST_FLOWS),
-    hash::<Tuple, u16>("HOST_PORTS", config::MAX_HOST_FLOWS),
-    array::<u64>("ADOPTIONS", 1),
-    array::<u64>("PORT_CURSORS", config::MAX_BACKENDS),
-    array::<[u32; config::MAX_VISITORS]>("VISITORS", 1),
-    hash::<u32, Device>("DEVICES", config::MAX_DEVICES),
-    array::<[u8; reply_filter::LEN]>("EXCEPTIONS", 1),
-    array::<u64>("ROUND", 1),
-    array::<[u64; filter::LEN]>("FILTER", 1),
-    array::<[Near; Near::LEN]>("NEAR", 1),
-    array::<[Addr; flow::SOURCES]>("NEAR_SOURCES", 1),
-    hash::<Claim, ClaimCount>("CLAIMS", config::MAX_CLAIMS),
-    hash::<Addr, Addr>("FORMERS", config::MAX_FORMERS),
-    hash::<Addr, Addr>("PEERS", config::MAX_PEERS),
-    array::<u64>("LEASE", 1),
-    flows::<Bucket>("FLOWS"),
-    flows::<Ends>("ENDS"),
-    flows::<ReplyBucket>("REPLIES"),
-    array::<u64>("SECRET", 1),
-    hash::<Tuple, u64>("FRAGMENTS", config::MAX_FRAGMENTED),
-    array::<VerdictCount>("VERDICTS", lb_common::Verdict::COUNTERS),
-    array::<Stats>("SERVICE_STATS", config::MAX_SERVICES),
-    array::<Stats>("BACKEND_STATS", config::MAX_BACKENDS),
+const PINNED_MAPS: [PinnedMapSpec; 38] = [
+    hash_map_spec::<Addr, AddressRoles>("ADDRESSES", config::MAX_ADDRESSES),
+    hash_map_spec::<Frontend, FrontendValue>("FRONTENDS", config::MAX_FRONTENDS),
+    array_map_spec::<[u64; CachedFrontend::WORDS]>("NEAR_FRONTENDS", 1),
+    hash_map_spec::<Frontend, NodePortState>("NODE_PORTS", config::MAX_FRONTENDS),
+    hash_map_spec::<Frontend, u32>("INTERNAL", config::MAX_SOCKET_FRONTENDS),
+    array_map_spec::<[u64; config::MAX_TABLES]>("SERVICES", 1),
+    array_map_spec::<[u64; config::MAX_SLOTS]>("SLOTS", 1),
+    array_map_spec::<u64>("TURNS", config::MAX_ROUND_ROBIN_COUNTERS),
+    array_map_spec::<u32>("AFFINITY_TICKS", config::MAX_SERVICES),
+    hash_map_spec::<ServiceClient, Affinity>("AFFINITY", config::MAX_AFFINITY_CLIENTS),
+    hash_map_spec::<SocketKey, SocketTranslation>("SOCKETS", config::MAX_SOCKETS),
+    hash_map_spec::<Key<ServiceClient>, u32>("SOURCES", config::MAX_SOURCE_RANGES),
+    array_map_spec::<Backend>("BACKENDS", config::MAX_BACKENDS),
+    hash_map_spec::<Frontend, StatelessRevNat>("PRIMARIES", config::MAX_REV_NAT_ENTRIES),
+    hash_map_spec::<Tuple, PodIpConnection>("DIRECT", config::MAX_POD_IP_CONNECTIONS),
+    hash_map_spec::<Tuple, HostFlow>("HOST_FLOWS", config::MAX_HOST_FLOWS),
+    hash_map_spec::<Tuple, u16>("HOST_PORTS", config::MAX_HOST_FLOWS),
+    array_map_spec::<u64>("ADOPTIONS", 1),
+    array_map_spec::<u64>("PORT_CURSORS", config::MAX_BACKENDS),
+    array_map_spec::<[u32; config::MAX_VIP_CLIENTS]>("VISITORS", 1),
+    hash_map_spec::<u32, Device>("DEVICES", config::MAX_DEVICES),
+    array_map_spec::<[u8; reply_filter::LEN]>("EXCEPTIONS", 1),
+    array_map_spec::<u64>("ROUND", 1),
+    array_map_spec::<[u64; filter::LEN]>("FILTER", 1),
+    array_map_spec::<[CachedDevice; CachedDevice::LEN]>("NEAR", 1),
+    array_map_spec::<[Addr; flow::SNAT_ADDR_CACHE_LEN]>("NEAR_SOURCES", 1),
+    hash_map_spec::<Claim, ArpNdpCounters>("CLAIMS", config::MAX_CLAIMS),
+    hash_map_spec::<Addr, Addr>("FORMERS", config::MAX_PREVIOUS_OWNERS),
+    hash_map_spec::<Addr, Addr>("PEERS", config::MAX_PEERS),
+    array_map_spec::<u64>("LEASE", 1),
+    flow_table_spec::<FlowBucket>("FLOWS"),
+    flow_table_spec::<FlowTuples>("ENDS"),
+    flow_table_spec::<ReplyBucket>("REPLIES"),
+    array_map_spec::<u64>("SECRET", 1),
+    hash_map_spec::<Tuple, u64>("FRAGMENTS", config::MAX_FRAGMENTED),
+    array_map_spec::<VerdictCount>("VERDICTS", lb_common::Verdict::COUNTERS),
+    array_map_spec::<Stats>("SERVICE_STATS", config::MAX_SERVICES),
+    array_map_spec::<Stats>("BACKEND_STATS", config::MAX_BACKENDS),
 ];
 
-const fn hash<K, V>(name: &'static str, capacity: usize) -> Pinned {
+const fn hash_map_spec<K, V>(name: &'static str, capacity: usize) -> PinnedMapSpec {
     (name, size_of::<K>(), size_of::<V>(), Some(capacity))
 }
 
-const fn array<V>(name: &'static str, capacity: usize) -> Pinned {
-    hash::<u32, V>(name, capacity)
+const fn array_map_spec<V>(name: &'static str, capacity: usize) -> PinnedMapSpec {
+    hash_map_spec::<u32, V>(name, capacity)
 }
 
-const fn flows<V>(name: &'static str) -> Pinned {
+const fn flow_table_spec<V>(name: &'static str) -> PinnedMapSpec {
     (name, size_of::<u32>(), size_of::<V>(), None)
 }
 
+/// Handles to the BPF maps that the agent reads and writes.
 pub(super) struct Maps {
-    pub(super) addresses: Mirror<Addr, AddressUse>,
-    pub(super) frontends: Mirror<Frontend, Entry>,
-    pub(super) near_frontends: Words,
-    pub(super) node_ports: Mirror<Frontend, NodePortUse>,
-    pub(super) internal: Mirror<Frontend, u32>,
-    pub(super) sources: Named<LpmTrie<MapData, Client, u32>>,
-    pub(super) affinity: Named<HashMap<MapData, Client, Affinity>>,
-    pub(super) affinity_ticks: Named<Array<MapData, u32>>,
-    pub(super) services: Words,
-    pub(super) slots: Words,
-    pub(super) turns: Named<Array<MapData, u64>>,
-    pub(super) backends: Named<Array<MapData, Backend>>,
-    pub(super) primaries: Mirror<Frontend, Primary>,
-    pub(super) devices: Mirror<u32, Device>,
-    pub(super) filter: Words,
-    pub(super) near: Words,
-    pub(super) near_sources: Words,
-    pub(super) epoch: Words,
-    pub(super) by_source: Words,
-    pub(super) segments: Words,
-    pub(super) pods: Words,
-    pub(super) hops: Words,
-    pub(super) client_hops: Words,
-    pub(super) claims: Named<HashMap<MapData, Claim, ClaimCount>>,
-    pub(super) formers: Mirror<Addr, Addr>,
-    pub(super) peers: Mirror<Addr, Addr>,
-    pub(super) verdicts: Named<PerCpuArray<MapData, VerdictCount>>,
-    pub(super) service_stats: Named<PerCpuArray<MapData, Stats>>,
-    pub(super) backend_stats: Named<PerCpuArray<MapData, Stats>>,
-    pub(super) trace: Named<Array<MapData, Trace>>,
+    pub(super) addresses: MirroredMap<Addr, AddressRoles>,
+    pub(super) frontends: MirroredMap<Frontend, FrontendValue>,
+    pub(super) frontend_cache: MmapArray,
+    pub(super) node_ports: MirroredMap<Frontend, NodePortState>,
+    pub(super) socket_frontends: MirroredMap<Frontend, u32>,
+    pub(super) source_ranges: NamedMap<LpmTrie<MapData, ServiceClient, u32>>,
+    pub(super) affinity: NamedMap<HashMap<MapData, ServiceClient, Affinity>>,
+    pub(super) affinity_timeouts: NamedMap<Array<MapData, u32>>,
+    pub(super) services: MmapArray,
+    pub(super) slots: MmapArray,
+    pub(super) round_robin_counters: NamedMap<Array<MapData, u64>>,
+    pub(super) backends: NamedMap<Array<MapData, Backend>>,
+    pub(super) stateless_rev_nat: MirroredMap<Frontend, StatelessRevNat>,
+    pub(super) devices: MirroredMap<u32, Device>,
+    pub(super) address_filter: MmapArray,
+    pub(super) device_cache: MmapArray,
+    pub(super) snat_addr_cache: MmapArray,
+    pub(super) next_hop_epoch: MmapArray,
+    pub(super) route_replies_by_vip: MmapArray,
+    pub(super) mss_limits: MmapArray,
+    pub(super) attached_pod_count: MmapArray,
+    pub(super) backend_next_hops: MmapArray,
+    pub(super) client_next_hops: MmapArray,
+    pub(super) claims: NamedMap<HashMap<MapData, Claim, ArpNdpCounters>>,
+    pub(super) previous_owners: MirroredMap<Addr, Addr>,
+    pub(super) peers: MirroredMap<Addr, Addr>,
+    pub(super) verdicts: NamedMap<PerCpuArray<MapData, VerdictCount>>,
+    pub(super) service_stats: NamedMap<PerCpuArray<MapData, Stats>>,
+    pub(super) backend_stats: NamedMap<PerCpuArray<MapData, Stats>>,
+    pub(super) trace: NamedMap<Array<MapData, Trace>>,
 }
 
-/// The XDP program for one kind of interface, loaded.
-pub(super) fn xdp_program(ebpf: &mut Ebpf, native: bool) -> Result<&mut Xdp> {
+/// Returns the XDP program for native or generic mode, loading it into the kernel on first use.
+pub(super) fn load_xdp_program(ebpf: &mut Ebpf, native: bool) -> Result<&mut Xdp> {
     let name = if native { XDP } else { XDP_GENERIC };
-    let xdp: &mut Xdp = program(ebpf, name)?;
+    let xdp: &mut Xdp = find_program(ebpf, name)?;
     if xdp.fd().is_err() {
-        xdp.load().map_err(refused(name))?;
+        xdp.load().map_err(load_error(name))?;
     }
     Ok(xdp)
 }
 
-pub(super) fn program<'a, T>(ebpf: &'a mut Ebpf, name: &str) -> Result<&'a mut T>
+pub(super) fn find_program<'a, T>(ebpf: &'a mut Ebpf, name: &str) -> Result<&'a mut T>
 where
     &'a mut T: TryFrom<&'a mut Program>,
 {
     ebpf.program_mut(name)
         .and_then(|program| program.try_into().ok())
-        .ok_or_else(|| DatapathError::Object {
+        .ok_or_else(|| DatapathError::MissingFromObject {
             what: format!("program {name}"),
         })
 }
 
-pub(super) fn refused(
+pub(super) fn load_error(
     program: &'static str,
 ) -> impl FnOnce(aya::programs::ProgramError) -> DatapathError {
     move |error| DatapathError::Load {
         program: program.into(),
-        reason: causes(&error),
+        reason: format_error_chain(&error),
     }
 }
 
-/// The cookie of this thread's network namespace; 0, which none has, where the kernel does not tell.
-#[allow(unsafe_code, reason = "no crate asks for this option of a socket")]
-fn namespace() -> u64 {
+/// Returns the cookie of this thread's network namespace, or 0 if the kernel does not report it. No
+/// namespace has the cookie 0.
+#[allow(unsafe_code, reason = "no crate wraps this socket option")]
+fn netns_cookie() -> u64 {
     let mut cookie = 0_u64;
     let mut length = size_of::<u64>() as u32;
     let Ok(socket) = UnixDatagram::unbound() else {
         return 0;
     };
-    // SAFETY: the kernel writes `length` bytes at most, which `cookie` has.
+    // SAFETY: the kernel writes at most `length` bytes, which is the size of `cookie`.
     let status = unsafe {
         nix::libc::getsockopt(
             socket.as_raw_fd(),
@@ -187,11 +191,12 @@ fn namespace() -> u64 {
     if status == 0 { cookie } else { 0 }
 }
 
-/// The object as this kernel is to get it, see [`btf`].
-pub fn for_this_kernel(object: &[u8]) -> Result<Vec<u8>> {
+/// Returns the BPF object adapted to the running kernel. On Linux 6.8 and newer, context arguments
+/// are tagged, see [`btf`].
+pub fn adapt_object_to_kernel(object: &[u8]) -> Result<Vec<u8>> {
     if kernel_version() >= (6, 8) {
         let what = "type information".to_owned();
-        return btf::tag_contexts(object).ok_or(DatapathError::Object { what });
+        return btf::tag_context_arguments(object).ok_or(DatapathError::MissingFromObject { what });
     }
     if !Path::new("/sys/kernel/btf/vmlinux").exists() {
         tracing::warn!(
@@ -202,33 +207,43 @@ pub fn for_this_kernel(object: &[u8]) -> Result<Vec<u8>> {
     Ok(object.to_vec())
 }
 
-pub(super) fn load(object: &[u8], options: &Options, dir: &Path, dry_run: bool) -> Result<Ebpf> {
+pub(super) fn load_object(
+    object: &[u8],
+    options: &Options,
+    dir: &Path,
+    dry_run: bool,
+) -> Result<Ebpf> {
     let fast = u8::from(!dry_run && !options.log_packets);
-    let offload = u8::from(fast == 1 && options.offloads());
+    let offload = u8::from(fast == 1 && options.is_offload_enabled());
     let dry_run = u8::from(dry_run);
-    let leave_gone = u8::from(options.gone_flows == GoneFlows::Leave);
+    let forward_to_removed =
+        u8::from(options.removed_backend_policy == RemovedBackendPolicy::Leave);
     let log_level = if options.log_packets { u8::MAX } else { 0 };
-    let pinned = flow_maps::pinned_buckets(dir)?;
-    let buckets = pinned.unwrap_or_else(|| flow_table::buckets(options.max_flows));
-    let node = namespace();
+    let pinned = flow_maps::pinned_bucket_count(dir)?;
+    let buckets = pinned.unwrap_or_else(|| flow_table::flow_bucket_count(options.max_flows));
+    let node_netns = netns_cookie();
     let weak_order = u8::from(!cfg!(target_arch = "x86_64"));
     let mut loader = EbpfLoader::new();
     loader
         .override_global(config::DRY_RUN, &dry_run, true)
-        .override_global(config::FAST, &fast, true)
+        .override_global(config::FAST_PATH, &fast, true)
         .override_global(config::OFFLOAD, &offload, true)
-        .override_global(config::LEAVE_GONE, &leave_gone, true)
+        .override_global(
+            config::FORWARD_TO_REMOVED_BACKENDS,
+            &forward_to_removed,
+            true,
+        )
         .override_global(config::BUCKETS, &buckets, true)
         .override_global(config::SEED, &options.seed, true)
-        .override_global(config::NODE, &node, true)
-        .override_global(config::WEAK_ORDER, &weak_order, true)
+        .override_global(config::NODE_NETNS_COOKIE, &node_netns, true)
+        .override_global(config::WEAK_MEMORY_ORDER, &weak_order, true)
         .override_global("AYA_LOG_LEVEL", &log_level, true);
-    for (name, _, _, capacity) in PINNED {
+    for (name, _, _, capacity) in PINNED_MAPS {
         loader.map_pin_path(name, dir.join(name));
         if capacity.is_none() {
             let entries = match name {
                 "ENDS" => buckets * WAYS,
-                "REPLIES" => reply_buckets(buckets),
+                "REPLIES" => reply_bucket_count(buckets),
                 _ => buckets,
             };
             loader.map_max_entries(name, entries);
@@ -236,36 +251,38 @@ pub(super) fn load(object: &[u8], options: &Options, dir: &Path, dry_run: bool) 
     }
     loader.load(object).map_err(|error| DatapathError::Load {
         program: "object".into(),
-        reason: causes(&error),
+        reason: format_error_chain(&error),
     })
 }
 
-/// Sees to it that clients do not know where their flows stand, from when on there are any.
-pub(super) fn draw_secret(dir: &Path) -> Result<()> {
-    let secret = Words::open(dir, "SECRET")?;
+/// Generates the random hash key of the flow tables, unless one already exists. The key keeps
+/// clients from predicting their flows' buckets.
+pub(super) fn init_hash_secret(dir: &Path) -> Result<()> {
+    let secret = MmapArray::open_pinned(dir, "SECRET")?;
     if secret.get(0) == 0 {
-        secret.set(0, flow_maps::random());
+        secret.set(0, flow_maps::random_secret());
     }
     Ok(())
 }
 
-/// aya reuses a pinned map whatever it is, so compare it first.
-pub(super) fn check_pinned(dir: &Path) -> Result<()> {
-    for (name, key_size, value_size, capacity) in PINNED {
+/// Checks that each pinned map has the expected key size, value size and capacity, because aya
+/// reuses pinned maps without checking them.
+pub(super) fn check_pinned_maps(dir: &Path) -> Result<()> {
+    for (name, key_size, value_size, capacity) in PINNED_MAPS {
         let path = dir.join(name);
         if !path.exists() {
             continue;
         }
         let info = aya::maps::MapInfo::from_pin(&path).map_err(|error| DatapathError::Map {
             map: name,
-            reason: causes(&error),
+            reason: format_error_chain(&error),
         })?;
         let capacity = capacity.unwrap_or(info.max_entries() as usize);
         let shape = |key, value, capacity| format!("{key}→{value} bytes × {capacity}");
         let found = shape(info.key_size(), info.value_size(), info.max_entries());
         let expected = shape(key_size as u32, value_size as u32, capacity as u32);
         if found != expected {
-            return Err(DatapathError::ForeignMap {
+            return Err(DatapathError::IncompatibleMap {
                 path,
                 found,
                 expected,
@@ -276,57 +293,57 @@ pub(super) fn check_pinned(dir: &Path) -> Result<()> {
 }
 
 impl Maps {
-    pub(super) fn take(ebpf: &mut Ebpf, twin: &mut Ebpf) -> Result<Self> {
-        let mut words = |name| match ebpf.take_map(name) {
-            Some(aya::maps::Map::Array(data)) => Words::new(name, data),
-            _ => Err(DatapathError::Object {
+    pub(super) fn take_from_objects(ebpf: &mut Ebpf, dry_run_ebpf: &mut Ebpf) -> Result<Self> {
+        let mut mmap_array = |name| match ebpf.take_map(name) {
+            Some(aya::maps::Map::Array(data)) => MmapArray::new(name, data),
+            _ => Err(DatapathError::MissingFromObject {
                 what: format!("array map {name}"),
             }),
         };
         Ok(Self {
-            near_frontends: words("NEAR_FRONTENDS")?,
-            services: words("SERVICES")?,
-            slots: words("SLOTS")?,
-            filter: words("FILTER")?,
-            near: words("NEAR")?,
-            near_sources: words("NEAR_SOURCES")?,
-            epoch: words("EPOCH")?,
-            by_source: words("BY_SOURCE")?,
-            segments: words("SEGMENTS")?,
-            pods: words("PODS")?,
-            hops: words("HOPS")?,
-            client_hops: words("CLIENT_HOPS")?,
-            addresses: Mirror::take(ebpf, "ADDRESSES")?,
-            frontends: Mirror::take(ebpf, "FRONTENDS")?,
-            node_ports: Mirror::take(ebpf, "NODE_PORTS")?,
-            internal: Mirror::take(ebpf, "INTERNAL")?,
-            primaries: Mirror::take(ebpf, "PRIMARIES")?,
-            devices: Mirror::take(ebpf, "DEVICES")?,
-            formers: Mirror::take(ebpf, "FORMERS")?,
-            peers: Mirror::take(ebpf, "PEERS")?,
-            sources: Named::take(ebpf, "SOURCES")?,
-            affinity: Named::take(ebpf, "AFFINITY")?,
-            affinity_ticks: Named::take(ebpf, "AFFINITY_TICKS")?,
-            turns: Named::take(ebpf, "TURNS")?,
-            backends: Named::take(ebpf, "BACKENDS")?,
-            claims: Named::take(ebpf, "CLAIMS")?,
-            verdicts: Named::take(ebpf, "VERDICTS")?,
-            service_stats: Named::take(ebpf, "SERVICE_STATS")?,
-            backend_stats: Named::take(ebpf, "BACKEND_STATS")?,
-            trace: Named::take(twin, "TRACE")?,
+            frontend_cache: mmap_array("NEAR_FRONTENDS")?,
+            services: mmap_array("SERVICES")?,
+            slots: mmap_array("SLOTS")?,
+            address_filter: mmap_array("FILTER")?,
+            device_cache: mmap_array("NEAR")?,
+            snat_addr_cache: mmap_array("NEAR_SOURCES")?,
+            next_hop_epoch: mmap_array("NEXT_HOP_EPOCH")?,
+            route_replies_by_vip: mmap_array("POLICY_ROUTING")?,
+            mss_limits: mmap_array("TUNNEL_MSS")?,
+            attached_pod_count: mmap_array("PODS")?,
+            backend_next_hops: mmap_array("HOPS")?,
+            client_next_hops: mmap_array("CLIENT_HOPS")?,
+            addresses: MirroredMap::take_from_object(ebpf, "ADDRESSES")?,
+            frontends: MirroredMap::take_from_object(ebpf, "FRONTENDS")?,
+            node_ports: MirroredMap::take_from_object(ebpf, "NODE_PORTS")?,
+            socket_frontends: MirroredMap::take_from_object(ebpf, "INTERNAL")?,
+            stateless_rev_nat: MirroredMap::take_from_object(ebpf, "PRIMARIES")?,
+            devices: MirroredMap::take_from_object(ebpf, "DEVICES")?,
+            previous_owners: MirroredMap::take_from_object(ebpf, "FORMERS")?,
+            peers: MirroredMap::take_from_object(ebpf, "PEERS")?,
+            source_ranges: NamedMap::take_from_object(ebpf, "SOURCES")?,
+            affinity: NamedMap::take_from_object(ebpf, "AFFINITY")?,
+            affinity_timeouts: NamedMap::take_from_object(ebpf, "AFFINITY_TICKS")?,
+            round_robin_counters: NamedMap::take_from_object(ebpf, "TURNS")?,
+            backends: NamedMap::take_from_object(ebpf, "BACKENDS")?,
+            claims: NamedMap::take_from_object(ebpf, "CLAIMS")?,
+            verdicts: NamedMap::take_from_object(ebpf, "VERDICTS")?,
+            service_stats: NamedMap::take_from_object(ebpf, "SERVICE_STATS")?,
+            backend_stats: NamedMap::take_from_object(ebpf, "BACKEND_STATS")?,
+            trace: NamedMap::take_from_object(dry_run_ebpf, "TRACE")?,
         })
     }
 
-    /// Reads what the hash maps hold that configuration decides.
-    pub(super) fn read(&mut self) -> Result<()> {
-        self.addresses.read()?;
-        self.frontends.read()?;
-        self.node_ports.read()?;
-        self.internal.read()?;
-        self.primaries.read()?;
-        self.devices.read()?;
-        self.peers.read()?;
-        self.formers.read()
+    /// Reads the contents of all mirrored hash maps from the kernel.
+    pub(super) fn read_mirrored_maps(&mut self) -> Result<()> {
+        self.addresses.read_from_kernel()?;
+        self.frontends.read_from_kernel()?;
+        self.node_ports.read_from_kernel()?;
+        self.socket_frontends.read_from_kernel()?;
+        self.stateless_rev_nat.read_from_kernel()?;
+        self.devices.read_from_kernel()?;
+        self.peers.read_from_kernel()?;
+        self.previous_owners.read_from_kernel()
     }
 }
 
@@ -336,7 +353,7 @@ mod tests {
 
     #[test]
     fn pinned_maps_match_the_golden_file() {
-        let mut names = PINNED.map(|(name, ..)| name);
+        let mut names = PINNED_MAPS.map(|(name, ..)| name);
         names.sort_unstable();
         let golden = include_str!("../../../../tests/formats/pinned-maps.txt");
         assert_eq!(names[..], golden.lines().collect::<Vec<_>>());

@@ -1,4 +1,4 @@
-//! Maps of single words, mapped into memory: one store publishes one value.
+//! Memory-mapped BPF arrays of 64-bit words. Each value is published with a single atomic store.
 #![allow(unsafe_code, reason = "memory shared with the kernel")]
 
 use std::{
@@ -12,19 +12,20 @@ use memmap2::{MmapOptions, MmapRaw};
 
 use super::{DatapathError, Result};
 
-/// An array map with `BPF_F_MMAPABLE` whose values are words of 8 bytes, or whose one value is an
-/// array of them, shared with the running programs.
-pub(super) struct Words {
+/// A BPF array map (`BPF_F_MMAPABLE`) mapped into memory and accessed as atomic 64-bit words. The
+/// memory is shared with the running BPF programs.
+pub(super) struct MmapArray {
     map: MmapRaw,
     len: usize,
-    /// Open for programs that are loaded later: they name it by its descriptor.
+    /// Keeps the map's file descriptor open, because programs that are loaded later refer to the
+    /// map by it.
     _data: MapData,
 }
 
-impl Words {
-    /// Maps such a map.
+impl MmapArray {
+    /// Maps the array map `data` into memory. `name` is used in error messages.
     pub(super) fn new(name: &'static str, data: MapData) -> Result<Self> {
-        let info = data.info().map_err(DatapathError::map(name))?;
+        let info = data.info().map_err(DatapathError::from_map_error(name))?;
         let bytes = info.value_size() as usize * info.max_entries() as usize;
         // The kernel rounds up to whole pages, whatever their size.
         let map = MmapOptions::new()
@@ -41,49 +42,49 @@ impl Words {
         })
     }
 
-    /// The one that is pinned in `dir`.
-    pub(super) fn open(dir: &Path, name: &'static str) -> Result<Self> {
+    /// Opens the array map `name` that is pinned in `dir` and maps it into memory.
+    pub(super) fn open_pinned(dir: &Path, name: &'static str) -> Result<Self> {
         Self::new(
             name,
-            MapData::from_pin(dir.join(name)).map_err(DatapathError::map(name))?,
+            MapData::from_pin(dir.join(name)).map_err(DatapathError::from_map_error(name))?,
         )
     }
 
-    fn word(&self, index: usize) -> Option<&AtomicU64> {
+    fn atomic_word(&self, index: usize) -> Option<&AtomicU64> {
         if index >= self.len {
             return None;
         }
-        // SAFETY: within the mapping, which is page-aligned and lives as long as `self`.
-        // Programs read and change the word as a whole, or write single bytes of it.
+        // SAFETY: the index is within the mapping, which is page-aligned and lives as long as
+        // `self`. BPF programs access the word as a whole or write single bytes of it.
         Some(unsafe { AtomicU64::from_ptr(self.map.as_mut_ptr().cast::<u64>().add(index)) })
     }
 
-    /// The word at `index`; 0 beyond the end.
+    /// Returns the word at `index`, or 0 if the index is out of range.
     pub(super) fn get(&self, index: usize) -> u64 {
-        self.word(index)
+        self.atomic_word(index)
             .map_or(0, |word| word.load(Ordering::Acquire))
     }
 
-    /// Stores `new` where `old` stands; false where another has stored another word meanwhile,
-    /// who has his way.
-    pub(super) fn exchange(&self, index: usize, old: u64, new: u64) -> bool {
-        self.word(index).is_some_and(|word| {
+    /// Atomically replaces the word at `index` with `new` if it equals `old`. Returns false, and
+    /// leaves the word unchanged, if another writer has modified it.
+    pub(super) fn compare_and_swap(&self, index: usize, old: u64, new: u64) -> bool {
+        self.atomic_word(index).is_some_and(|word| {
             word.compare_exchange(old, new, Ordering::AcqRel, Ordering::Relaxed)
                 .is_ok()
         })
     }
 
-    /// Stores all words, one after the other.
-    pub(super) fn fill(&self, words: &[u64]) {
+    /// Copies `words` to the start of the array, one atomic store at a time.
+    pub(super) fn copy_from_slice(&self, words: &[u64]) {
         for (index, &word) in words.iter().enumerate() {
             self.set(index, word);
         }
     }
 
-    /// Stores a word; true where that changed it. A packet sees the old or the new one,
-    /// and whoever sees the new one sees all that was stored before.
+    /// Stores a word atomically and returns whether its value changed. The store has release
+    /// ordering, so a reader that sees the new value also sees all earlier stores.
     pub(super) fn set(&self, index: usize, value: u64) -> bool {
-        match self.word(index) {
+        match self.atomic_word(index) {
             Some(word) if word.load(Ordering::Relaxed) != value => {
                 word.store(value, Ordering::Release);
                 true

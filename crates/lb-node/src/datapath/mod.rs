@@ -1,8 +1,9 @@
-//! The kernel side: programs, maps and links. The only module that speaks to BPF.
+//! Loads and attaches the BPF programs, and reads and writes their maps. No other module of the
+//! agent uses BPF.
 //!
-//! Everything is pinned below [`Options::pin_dir`] and outlives the process: maps in
-//! `v<ABI>/`, links in `links/`. Opening takes over what is there, so a restart is an
-//! ordinary reconcile, and an upgrade replaces programs under live links.
+//! All objects are pinned below [`Options::pin_dir`] and outlive the process: maps in `v<ABI>/` and
+//! links in `links/`. Opening the datapath reuses the existing pins, so a restart is an ordinary
+//! reconcile, and an upgrade replaces the programs behind live links.
 
 mod apply;
 mod attach;
@@ -43,60 +44,64 @@ use std::{
 };
 
 use lb_common::{ABI_VERSION, Backend, Flow, Protocol, Tuple};
-use lb_model::causes;
+use lb_model::format_error_chain;
 use nix::fcntl::{Flock, FlockArg};
 
 pub use self::{
     attach::{AttachMode, Attachment},
     cgroup::{ConnectPrograms, find_cgroup2},
-    claims::Lease,
-    diff::Applied,
-    drain_window::Unrecorded,
-    explain::{Explanation, Probe, TestFrame},
-    flow_maps::{Record, Records},
-    load::for_this_kernel,
-    offload::{Admissions, LocalPath},
+    claims::ArpDeadline,
+    diff::WriteCounts,
+    drain_window::DrainedSlots,
+    explain::{Explanation, TestFrame, TestPacket},
+    flow_maps::{FlowTables, StoredFlow},
+    load::adapt_object_to_kernel,
+    offload::{LocalPath, OffloadApprover},
     open::Datapath,
     preflight::preflight,
     read::FlowEntry,
-    stale_sockets::Stranded,
-    steer::Steering,
-    sweep::{Sweeper, Swept},
+    stale_sockets::StaleSocketFinder,
+    steer::SocketSteering,
+    sweep::{SweepResult, Sweeper},
     tc::{TcKind, TcMode},
 };
 
-/// Where BPF objects are pinned unless told otherwise.
+/// The default directory in which BPF maps and links are pinned.
 pub const DEFAULT_PIN_DIR: &str = "/sys/fs/bpf/naru";
 
-/// How long flows without a record keep a backend that their slot names no more: longer than
-/// the keep-alive timeouts of common servers and clients.
+/// The default time for which stateless flows keep their backend after their slot has changed. It
+/// is longer than the keep-alive timeouts of common servers and clients.
 pub const DEFAULT_DRAIN_WINDOW: Duration = Duration::from_secs(300);
 
-/// What is decided when the programs are loaded.
+/// Datapath settings that are fixed when the BPF programs are loaded.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Directory on a BPF file system for maps and links.
+    /// Directory on a BPF file system in which maps and links are pinned.
     pub pin_dir: PathBuf,
-    /// Capacity of the flow tables. Applies when they are created; existing ones keep theirs.
+    /// Capacity of the flow tables, in flows. It applies only when the tables are created; existing
+    /// pinned tables keep their size.
     pub max_flows: u32,
-    /// Seed of the flow hash and of the Maglev tables, equal in the whole cluster.
+    /// Seed of the flow hash and of the Maglev tables. It must be the same on all nodes of the
+    /// cluster.
     pub seed: u64,
-    /// What becomes of TCP flows whose backend is gone.
-    pub gone_flows: GoneFlows,
-    /// For how long after a change flows that have no record keep the backend from before it:
-    /// one that sends at least once in that time keeps it for good.
+    /// The policy for TCP connections whose backend has been removed.
+    pub removed_backend_policy: RemovedBackendPolicy,
+    /// The time after a slot change during which stateless flows keep their previous backend. A
+    /// flow that sends a packet within this window gets a flow entry and keeps the backend
+    /// permanently.
     pub drain_window: Duration,
-    /// How the classifiers are attached.
+    /// The mechanism for attaching the TC programs: TCX or clsact.
     pub tc: TcMode,
-    /// How packets get to pods of this node, and back.
+    /// Selects whether packets to and from local pods may bypass the host's network stack.
     pub local_path: LocalPath,
-    /// A log line for every packet that concerns a service, for debugging.
+    /// Whether to log every packet that belongs to a service, for debugging.
     pub log_packets: bool,
 }
 
-/// What becomes of TCP flows whose backend is gone: no endpoint of any service any more.
+/// The policy for TCP connections whose backend has been removed, meaning that it is no longer an
+/// endpoint of any service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub enum GoneFlows {
+pub enum RemovedBackendPolicy {
     /// Send RST to their clients.
     #[default]
     Reset,
@@ -104,11 +109,12 @@ pub enum GoneFlows {
     Leave,
 }
 
-impl GoneFlows {
-    /// Whether a flow goes on with this backend, which has its backend's index.
-    fn keep(self, tuple: &Tuple, flow: &Flow, backend: &Backend) -> bool {
-        let left = self == Self::Leave && tuple.protocol == Protocol::Tcp as u8;
-        backend.serves(flow.backend) || left && backend.is(flow.backend)
+impl RemovedBackendPolicy {
+    /// Returns whether `flow` is still forwarded to `backend`, which is the map entry at the flow's
+    /// backend index.
+    fn keeps_forwarding(self, tuple: &Tuple, flow: &Flow, backend: &Backend) -> bool {
+        let allows_removed = self == Self::Leave && tuple.protocol == Protocol::Tcp as u8;
+        backend.exists_with_id(flow.backend) || allows_removed && backend.has_id(flow.backend)
     }
 }
 
@@ -118,7 +124,7 @@ impl Default for Options {
             pin_dir: DEFAULT_PIN_DIR.into(),
             max_flows: lb_common::config::DEFAULT_MAX_FLOWS as u32,
             seed: lb_common::config::DEFAULT_SEED,
-            gone_flows: GoneFlows::Reset,
+            removed_backend_policy: RemovedBackendPolicy::Reset,
             drain_window: DEFAULT_DRAIN_WINDOW,
             tc: TcMode::Auto,
             local_path: LocalPath::Auto,
@@ -127,7 +133,8 @@ impl Default for Options {
     }
 }
 
-/// Why the kernel side could not be set up, read or changed; every text says what to do.
+/// A failure to set up, read or update the datapath. The messages tell the operator how to fix the
+/// problem.
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages are the documentation")]
 pub enum DatapathError {
@@ -163,12 +170,12 @@ pub enum DatapathError {
     #[error("the kernel refused program {program}: {reason}")]
     Load { program: String, reason: String },
     #[error("the embedded eBPF object has no {what}; the build is broken")]
-    Object { what: String },
+    MissingFromObject { what: String },
     #[error(
         "the pinned map {path} has a layout that this version of Naru does not know ({found}, not \
          {expected}); stop the agent that uses it and run `naru detach`"
     )]
-    ForeignMap {
+    IncompatibleMap {
         path: PathBuf,
         found: String,
         expected: String,
@@ -179,7 +186,7 @@ pub enum DatapathError {
         "{interface}: another XDP program is attached; see it with `ip -details link show dev \
          {interface}`, and remove it with `ip link set dev {interface} xdp off`"
     )]
-    Occupied { interface: String },
+    XdpAlreadyAttached { interface: String },
     #[error(
         "{interface}: its driver cannot run XDP programs natively ({reason}); use --attach generic \
          (slower), or --attach auto to let Naru choose"
@@ -215,32 +222,32 @@ pub enum DatapathError {
 type Result<T, E = DatapathError> = std::result::Result<T, E>;
 
 impl DatapathError {
-    fn file(path: &Path) -> impl FnOnce(io::Error) -> Self {
+    fn from_io_error(path: &Path) -> impl FnOnce(io::Error) -> Self {
         let path = path.to_path_buf();
         move |source| Self::File { path, source }
     }
 
-    fn map(map: &'static str) -> impl FnOnce(aya::maps::MapError) -> Self {
+    fn from_map_error(map: &'static str) -> impl FnOnce(aya::maps::MapError) -> Self {
         move |error| Self::Map {
             map,
-            reason: causes(&error),
+            reason: format_error_chain(&error),
         }
     }
 }
 
-/// Held for as long as the maps of a pin directory are written: two writers would
-/// undo each other's work.
-type Lock = Flock<fs::File>;
+/// Exclusive lock on a pin directory. It is held for as long as the maps are written, because two
+/// agents would overwrite each other's changes.
+type PinDirLock = Flock<fs::File>;
 
-/// Makes a directory that nobody else reads, unless it is there.
-fn make_dir(dir: &Path) -> Result<()> {
-    let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
-    made.map_err(DatapathError::file(dir))
+/// Creates a directory that only its owner can access, unless it already exists.
+fn create_private_dir(dir: &Path) -> Result<()> {
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
+    created.map_err(DatapathError::from_io_error(dir))
 }
 
-fn lock(pin_dir: &Path) -> Result<Lock> {
-    make_dir(pin_dir)?;
-    let dir = fs::File::open(pin_dir).map_err(DatapathError::file(pin_dir))?;
+fn lock_pin_dir(pin_dir: &Path) -> Result<PinDirLock> {
+    create_private_dir(pin_dir)?;
+    let dir = fs::File::open(pin_dir).map_err(DatapathError::from_io_error(pin_dir))?;
     Flock::lock(dir, FlockArg::LockExclusiveNonblock).map_err(|_| DatapathError::InUse {
         path: pin_dir.to_path_buf(),
     })
@@ -250,7 +257,8 @@ fn maps_dir(pin_dir: &Path) -> PathBuf {
     pin_dir.join(format!("v{ABI_VERSION}"))
 }
 
-/// Whether a path below the pin directory is one version's maps.
+/// Returns whether `path` is a directory named `v<number>`, which holds the pinned maps of one ABI
+/// version.
 fn is_maps_dir(path: &Path) -> bool {
     path.is_dir()
         && path
@@ -260,38 +268,39 @@ fn is_maps_dir(path: &Path) -> bool {
             .is_some_and(|version| version.parse::<u32>().is_ok())
 }
 
-/// Whether programs that are pinned below `pin_dir` are attached, with or without an agent.
+/// Returns whether any link is pinned below `pin_dir`. If so, Naru's programs are attached, whether
+/// or not an agent is running.
 pub fn is_attached(pin_dir: &Path) -> bool {
-    let links = fs::read_dir(pin_dir.join(load::LINKS));
+    let links = fs::read_dir(pin_dir.join(load::LINKS_DIR));
     links.is_ok_and(|mut links| links.next().is_some())
 }
 
-/// Removes programs, maps and pins below `pin_dir`: takes the kernel side away whole.
+/// Removes the whole datapath: detaches all programs and deletes all maps and pins below `pin_dir`.
 ///
-/// Gives the names of what was removed; an absent directory is not an error, and what is
-/// not Naru's stays.
+/// Returns the names of the removed pins. A missing directory is not an error, and other programs'
+/// pins are left alone.
 pub fn detach(pin_dir: &Path) -> Result<Vec<String>> {
     let mut removed = Vec::new();
     if !pin_dir.exists() {
         return Ok(removed);
     }
-    let _lock = lock(pin_dir)?;
-    // Links first: while one lives, its program uses the maps.
-    let links = pin_dir.join(load::LINKS);
+    let _lock = lock_pin_dir(pin_dir)?;
+    // Detach the links first, because an attached program keeps using the maps.
+    let links = pin_dir.join(load::LINKS_DIR);
     for pin in fs::read_dir(&links).into_iter().flatten().flatten() {
-        unpin::detach(&pin.path())?;
+        unpin::detach_pinned(&pin.path())?;
     }
     remove_tree(&links, &mut removed)?;
-    for entry in fs::read_dir(pin_dir).map_err(DatapathError::file(pin_dir))? {
-        let path = entry.map_err(DatapathError::file(pin_dir))?.path();
+    for entry in fs::read_dir(pin_dir).map_err(DatapathError::from_io_error(pin_dir))? {
+        let path = entry.map_err(DatapathError::from_io_error(pin_dir))?.path();
         if is_maps_dir(&path) {
             remove_tree(&path, &mut removed)?;
         }
     }
     match fs::remove_dir(pin_dir) {
-        // Somebody else's pins are in it.
+        // The directory also holds another program's pins.
         Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {}
-        result => result.map_err(DatapathError::file(pin_dir))?,
+        result => result.map_err(DatapathError::from_io_error(pin_dir))?,
     }
     Ok(removed)
 }
@@ -300,18 +309,18 @@ fn remove_tree(dir: &Path, removed: &mut Vec<String>) -> Result<()> {
     let entries = match fs::read_dir(dir) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(DatapathError::file(dir)(error)),
+        Err(error) => return Err(DatapathError::from_io_error(dir)(error)),
     };
     for entry in entries {
-        let path = entry.map_err(DatapathError::file(dir))?.path();
+        let path = entry.map_err(DatapathError::from_io_error(dir))?.path();
         if path.is_dir() {
             remove_tree(&path, removed)?;
         } else {
-            fs::remove_file(&path).map_err(DatapathError::file(&path))?;
+            fs::remove_file(&path).map_err(DatapathError::from_io_error(&path))?;
             if let Some(name) = path.file_name() {
                 removed.push(name.to_string_lossy().into_owned());
             }
         }
     }
-    fs::remove_dir(dir).map_err(DatapathError::file(dir))
+    fs::remove_dir(dir).map_err(DatapathError::from_io_error(dir))
 }

@@ -1,4 +1,5 @@
-//! Maps with their names, so that errors tell which one it is.
+//! Wrappers around aya's maps that add the map's name to errors and can mirror a map's contents in
+//! memory.
 
 use std::path::Path;
 
@@ -10,73 +11,78 @@ use imbl::OrdMap;
 
 use super::{
     DatapathError, Result,
-    diff::{absent, differing},
+    diff::{changed_entries, removed_keys},
 };
 
-/// A map and its name.
-pub(super) struct Named<M> {
+/// A BPF map together with its name, which is included in error messages.
+pub(super) struct NamedMap<M> {
     name: &'static str,
     pub(super) map: M,
 }
 
-/// A hash map with what is in it, which is read once and kept up with every write.
-pub(super) struct Mirror<K, V> {
-    map: Named<HashMap<MapData, K, V>>,
-    pub(super) live: OrdMap<K, V>,
+/// A BPF hash map with an in-memory copy of its contents. The copy is read once and then updated
+/// with every write.
+pub(super) struct MirroredMap<K, V> {
+    map: NamedMap<HashMap<MapData, K, V>>,
+    pub(super) entries: OrdMap<K, V>,
 }
 
-// === impl Named ===
+// === impl NamedMap ===
 
-impl<M: TryFrom<Map, Error = MapError>> Named<M> {
-    /// The map that programs were loaded over.
-    pub(super) fn take(ebpf: &mut Ebpf, name: &'static str) -> Result<Self> {
-        let map = ebpf.take_map(name).ok_or_else(|| DatapathError::Object {
-            what: format!("map {name}"),
-        })?;
-        let map = map.try_into().map_err(DatapathError::map(name))?;
+impl<M: TryFrom<Map, Error = MapError>> NamedMap<M> {
+    /// Takes ownership of the map `name` from a loaded BPF object.
+    pub(super) fn take_from_object(ebpf: &mut Ebpf, name: &'static str) -> Result<Self> {
+        let map = ebpf
+            .take_map(name)
+            .ok_or_else(|| DatapathError::MissingFromObject {
+                what: format!("map {name}"),
+            })?;
+        let map = map
+            .try_into()
+            .map_err(DatapathError::from_map_error(name))?;
         Ok(Self { name, map })
     }
 
-    /// The one that is pinned in `dir`, by a handle of its own.
-    pub(super) fn open(dir: &Path, name: &'static str) -> Result<Self> {
+    /// Opens a new handle to the map `name` that is pinned in `dir`.
+    pub(super) fn open_pinned(dir: &Path, name: &'static str) -> Result<Self> {
         let map = MapData::from_pin(dir.join(name))
             .and_then(Map::from_map_data)
             .and_then(M::try_from)
-            .map_err(DatapathError::map(name))?;
+            .map_err(DatapathError::from_map_error(name))?;
         Ok(Self { name, map })
     }
 }
 
-impl<M> Named<M> {
-    /// What came of an operation on it.
-    pub(super) fn told<T>(&self, result: Result<T, MapError>) -> Result<T> {
-        result.map_err(DatapathError::map(self.name))
+impl<M> NamedMap<M> {
+    /// Converts the error of a map operation into a `DatapathError` that names this map.
+    pub(super) fn with_map_context<T>(&self, result: Result<T, MapError>) -> Result<T> {
+        result.map_err(DatapathError::from_map_error(self.name))
     }
 }
 
-impl<V: Pod> Named<Array<MapData, V>> {
+impl<V: Pod> NamedMap<Array<MapData, V>> {
     pub(super) fn get(&self, index: u32) -> Result<V> {
-        self.told(self.map.get(&index, 0))
+        self.with_map_context(self.map.get(&index, 0))
     }
 
     pub(super) fn set(&mut self, index: u32, value: V) -> Result<()> {
         let set = self.map.set(index, value, 0);
-        self.told(set)
+        self.with_map_context(set)
     }
 }
 
-impl<V: Pod + Default + std::ops::AddAssign> Named<PerCpuArray<MapData, V>> {
-    /// The counts of all CPUs together.
-    pub(super) fn sum(&self, index: u32) -> Result<V> {
+impl<V: Pod + Default + std::ops::AddAssign> NamedMap<PerCpuArray<MapData, V>> {
+    /// Returns the sum of the counters at `index` over all CPUs.
+    pub(super) fn sum_over_cpus(&self, index: u32) -> Result<V> {
         let mut total = V::default();
-        for value in self.told(self.map.get(&index, 0))?.iter() {
+        for value in self.with_map_context(self.map.get(&index, 0))?.iter() {
             total += *value;
         }
         Ok(total)
     }
 
-    /// Begins to count anew.
-    pub(super) fn clear(&mut self, index: u32) -> Result<()> {
+    /// Resets the counters at `index` to zero on all CPUs.
+    pub(super) fn reset_counters(&mut self, index: u32) -> Result<()> {
         let failed = |reason| DatapathError::Map {
             map: self.name,
             reason,
@@ -86,24 +92,24 @@ impl<V: Pod + Default + std::ops::AddAssign> Named<PerCpuArray<MapData, V>> {
         let zero = vec![V::default(); cpus].try_into();
         let zero = zero.map_err(|error: std::io::Error| failed(error.to_string()))?;
         let set = self.map.set(index, zero, 0);
-        self.told(set)
+        self.with_map_context(set)
     }
 }
 
-impl<K: Pod, V: Pod> Named<HashMap<MapData, K, V>> {
+impl<K: Pod, V: Pod> NamedMap<HashMap<MapData, K, V>> {
     pub(super) fn insert(&mut self, key: K, value: V) -> Result<()> {
         let inserted = self.map.insert(key, value, 0);
-        self.told(inserted)
+        self.with_map_context(inserted)
     }
 
     pub(super) fn remove(&mut self, key: &K) -> Result<()> {
         let removed = self.map.remove(key);
-        self.told(unless_gone(removed))
+        self.with_map_context(ignore_not_found(removed))
     }
 }
 
-/// That an entry was gone already is no fault.
-pub(super) fn unless_gone(removed: Result<(), MapError>) -> Result<(), MapError> {
+/// Treats "key not found" as success in the result of a map removal.
+pub(super) fn ignore_not_found(removed: Result<(), MapError>) -> Result<(), MapError> {
     match removed {
         Err(MapError::KeyNotFound) => Ok(()),
         Err(MapError::SyscallError(error))
@@ -115,48 +121,54 @@ pub(super) fn unless_gone(removed: Result<(), MapError>) -> Result<(), MapError>
     }
 }
 
-// === impl Mirror ===
+// === impl MirroredMap ===
 
-impl<K: Pod + Ord, V: Pod + PartialEq> Mirror<K, V> {
-    /// Nothing is read of it yet.
-    pub(super) fn take(ebpf: &mut Ebpf, name: &'static str) -> Result<Self> {
+impl<K: Pod + Ord, V: Pod + PartialEq> MirroredMap<K, V> {
+    /// Takes ownership of the map `name` from a loaded BPF object. The in-memory copy starts empty.
+    pub(super) fn take_from_object(ebpf: &mut Ebpf, name: &'static str) -> Result<Self> {
         Ok(Self {
-            map: Named::take(ebpf, name)?,
-            live: OrdMap::new(),
+            map: NamedMap::take_from_object(ebpf, name)?,
+            entries: OrdMap::new(),
         })
     }
 
-    /// Reads what is in it.
-    pub(super) fn read(&mut self) -> Result<()> {
+    /// Replaces the in-memory copy with the map's current contents.
+    pub(super) fn read_from_kernel(&mut self) -> Result<()> {
         let entries: Result<_, _> = self.map.map.iter().collect();
-        self.live = self.map.told(entries)?;
+        self.entries = self.map.with_map_context(entries)?;
         Ok(())
     }
 
-    /// Makes it hold what is `wanted` where that differs from `before`; says how many entries that
-    /// were.
-    pub(super) fn follow(&mut self, before: &OrdMap<K, V>, wanted: &OrdMap<K, V>) -> Result<usize> {
-        Ok(self.put(differing(before, wanted))? + self.remove(absent(before, wanted))?)
+    /// Applies the differences between `before` and `desired` to the map. Returns the number of
+    /// entries written or removed.
+    pub(super) fn apply_diff(
+        &mut self,
+        before: &OrdMap<K, V>,
+        desired: &OrdMap<K, V>,
+    ) -> Result<usize> {
+        Ok(self.insert_changed(changed_entries(before, desired))?
+            + self.remove_keys(removed_keys(before, desired))?)
     }
 
-    /// Writes entries unless they live in it; says how many.
-    pub(super) fn put(&mut self, entries: Vec<(K, V)>) -> Result<usize> {
+    /// Writes those of `entries` that the map does not already contain with the same value. Returns
+    /// the number written.
+    pub(super) fn insert_changed(&mut self, entries: Vec<(K, V)>) -> Result<usize> {
         let mut count = 0;
         for (key, value) in entries {
-            if self.live.get(&key) != Some(&value) {
+            if self.entries.get(&key) != Some(&value) {
                 count += 1;
                 self.map.insert(key, value)?;
-                self.live.insert(key, value);
+                self.entries.insert(key, value);
             }
         }
         Ok(count)
     }
 
-    /// Takes entries out of it; says how many.
-    pub(super) fn remove(&mut self, keys: Vec<K>) -> Result<usize> {
+    /// Removes `keys` from the map and returns their number.
+    pub(super) fn remove_keys(&mut self, keys: Vec<K>) -> Result<usize> {
         for key in &keys {
             self.map.remove(key)?;
-            self.live.remove(key);
+            self.entries.remove(key);
         }
         Ok(keys.len())
     }

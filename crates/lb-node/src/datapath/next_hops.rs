@@ -1,4 +1,4 @@
-//! Where programs send frames by what they remember.
+//! Configures how the BPF programs route packets, and reads their next-hop caches.
 
 use std::collections::BTreeSet;
 
@@ -6,34 +6,40 @@ use lb_common::{config::MAX_BACKENDS, next_hop, tunnel};
 
 use super::Datapath;
 
-/// Words of an entry of map `HOPS`, the first of which has the link address.
+/// Size of an entry of the backend next-hop cache (`HOPS`) in 64-bit words. The first word holds
+/// the MAC address.
 pub(super) const HOP_WORDS: usize = 2;
-/// The same of map `CLIENT_HOPS`.
+/// Size of an entry of the client next-hop cache (`CLIENT_HOPS`) in 64-bit words. The first word
+/// holds the MAC address.
 pub(super) const CLIENT_HOP_WORDS: usize = 3;
 
 impl Datapath {
-    /// Has replies of pods on this node routed by their frontend's address, or by the pod's own, as the
-    /// stack does.
-    pub fn route_by_source(&self, frontends: bool) {
-        self.maps.by_source.set(0, frontends.into());
+    /// Selects the source address for routing the replies of local pods: the VIP if `by_vip` is
+    /// true, otherwise the pod's own address, as the kernel's stack does.
+    pub fn set_route_replies_by_vip(&self, by_vip: bool) {
+        self.maps.route_replies_by_vip.set(0, by_vip.into());
     }
 
-    /// Has clients send no segments that a packet to another node would have no room for, where packets of
-    /// up to `mtu` bytes reach it. None: no packet travels inside another one.
-    pub fn limit_segments(&self, mtu: Option<u32>) {
-        self.maps.segments.set(0, mtu.map_or(0, tunnel::segments));
+    /// Sets the MSS clamp so that clients' TCP segments still fit into `mtu` bytes after GUE
+    /// encapsulation. `None` disables clamping, for when no packets are encapsulated.
+    pub fn set_mss_clamp(&self, mtu: Option<u32>) {
+        self.maps
+            .mss_limits
+            .set(0, mtu.map_or(0, tunnel::pack_mss_limits));
     }
 
-    /// The link addresses to which frames of backends and clients are sent, or were, since all was
-    /// loaded: nothing else tells the kernel that it is asked for them.
-    pub fn next_hops(&self) -> BTreeSet<[u8; 6]> {
-        let backends = (0..MAX_BACKENDS).map(|it| self.maps.hops.get(it * HOP_WORDS));
-        let clients =
-            (0..next_hop::CLIENT_HOPS).map(|it| self.maps.client_hops.get(it * CLIENT_HOP_WORDS));
-        let words = backends.chain(clients).filter(|it| *it != 0);
+    /// Returns the MAC addresses in the next-hop caches for backends and clients, including expired
+    /// entries. The BPF programs bypass the neighbour subsystem, so the kernel does not otherwise
+    /// learn that these neighbours are in use.
+    pub fn cached_next_hop_macs(&self) -> BTreeSet<[u8; 6]> {
+        let backends =
+            (0..MAX_BACKENDS).map(|index| self.maps.backend_next_hops.get(index * HOP_WORDS));
+        let clients = (0..next_hop::CLIENT_CACHE_LEN)
+            .map(|index| self.maps.client_next_hops.get(index * CLIENT_HOP_WORDS));
+        let words = backends.chain(clients).filter(|word| *word != 0);
         words
             .map(|word| {
-                let [a, b, c, d, e, f, ..] = (word & !next_hop::TUNNEL).to_le_bytes();
+                let [a, b, c, d, e, f, ..] = (word & !next_hop::NEEDS_ENCAP).to_le_bytes();
                 [a, b, c, d, e, f]
             })
             .collect()

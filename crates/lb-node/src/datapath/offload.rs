@@ -1,6 +1,9 @@
-//! Packets past the stack, to and from pods of this node, see [`lb_common::offload`]: where that may be,
-//! and for which connections.
-#![allow(unsafe_code, reason = "a flow is read as the kernel has written it")]
+//! Lets packets to and from local pods bypass the host's network stack, see [`lb_common::offload`].
+//! Attaches the programs to pod veths and approves individual connections.
+#![allow(
+    unsafe_code,
+    reason = "tuples are read as raw bytes from a ring buffer"
+)]
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,88 +16,92 @@ use aya::{
     maps::{Map, MapData, RingBuf},
     programs::{SchedClassifier, tc::TcAttachType},
 };
-use lb_common::{Offload, Tuple, hash, offload};
-use lb_model::causes;
+use lb_common::{OffloadEntry, Tuple, hash, offload};
+use lb_model::format_error_chain;
 use serde::{Deserialize, Serialize};
 use tokio::io::unix::AsyncFd;
 
 use super::{
     Datapath, DatapathError, Options, Result,
-    load::{TC_FROM_POD, TC_TO_POD, program, refused},
+    load::{TC_FROM_POD, TC_TO_POD, find_program, load_error},
     maps_dir,
-    mmap_array::Words,
-    tc::{TcKind, link},
+    mmap_array::MmapArray,
+    tc::{TcKind, attach_tcx_link},
 };
 use crate::net;
 
-/// The programs at the host's end of a pod's cable, the reverse path first.
-const PROGRAMS: [(&str, TcAttachType); 2] = [
+/// The programs for the host end of a pod's veth pair, in attach order. The program for replies
+/// comes first.
+const POD_PROGRAMS: [(&str, TcAttachType); 2] = [
     (TC_FROM_POD, TcAttachType::Ingress),
     (TC_TO_POD, TcAttachType::Egress),
 ];
-/// How the names of Naru's programs begin.
-const OWN: &str = "naru_";
+/// The prefix of the names of all of Naru's BPF programs.
+const PROGRAM_NAME_PREFIX: &str = "naru_";
 
-/// How packets get to pods of this node, and back.
+/// Selects whether packets to and from local pods may bypass the kernel's network stack.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum LocalPath {
-    /// Past the kernel's network stack, as long as that lets the same connection through.
+    /// Bypass the kernel's network stack for a connection as long as the stack itself keeps
+    /// accepting that connection.
     #[default]
     Auto,
-    /// Through the kernel's network stack.
+    /// Always go through the kernel's network stack.
     Stack,
-    /// As `auto`, also where a queue or others' TC programs are on a pod's interface. They see only some
-    /// packets then.
+    /// Like `auto`, but also bypass the stack if a pod's interface has a qdisc or other software's
+    /// TC programs. Those then see only some of the packets.
     Direct,
 }
 
-/// Connections that want to go past the stack.
-pub struct Admissions {
-    #[allow(deprecated, reason = "its successor is an unsafe function")]
-    asked: AsyncFd<RingBuf<MapData>>,
-    offloads: Words,
+/// Receives and approves the BPF program's requests to let a connection bypass the host's network
+/// stack.
+pub struct OffloadApprover {
+    #[allow(deprecated, reason = "the replacement API is unsafe")]
+    requests: AsyncFd<RingBuf<MapData>>,
+    offloads: MmapArray,
     secret: u64,
 }
 
-/// Whether a pin of this kind is of a pod's cable.
-pub(super) fn is_of_pod(kind: &str) -> bool {
-    PROGRAMS.iter().any(|(name, _)| *name == kind)
+/// Returns whether a link pin of this kind belongs to a program on a pod's veth.
+pub(super) fn is_pod_link(kind: &str) -> bool {
+    POD_PROGRAMS.iter().any(|(name, _)| *name == kind)
 }
 
 impl Options {
-    /// Whether packets may go past the stack. Without TCX, a filter of the program's would be in the way
-    /// of those that the cluster's network has there.
-    pub(super) fn offloads(&self) -> bool {
-        self.local_path != LocalPath::Stack && self.tc.kind() == TcKind::Tcx
+    /// Returns whether packets may bypass the host's stack. This requires TCX, because a clsact
+    /// filter would conflict with the CNI plugin's filters on pod veths.
+    pub(super) fn is_offload_enabled(&self) -> bool {
+        self.local_path != LocalPath::Stack && self.tc.resolve_for_kernel() == TcKind::Tcx
     }
 }
 
 impl Datapath {
-    /// Attaches to the host's ends of pods' cables, by index, and lets go of all others. Gives those
-    /// where other programs are, which must see every packet.
-    pub fn attach_pods(&mut self, ends: &BTreeMap<u32, String>) -> Result<BTreeSet<u32>> {
-        let mut taken = BTreeSet::new();
-        let ends = ends.iter().filter(|_| self.options.offloads());
-        let ends: BTreeMap<u32, &String> = ends.map(|(index, name)| (*index, name)).collect();
-        for (&index, name) in &ends {
-            if !self.ignores_others() && is_taken(name) {
-                taken.insert(index);
+    /// Attaches the programs to the host ends of the given pod veths (ifindex → name) and detaches
+    /// them from all other pods. Returns the veths that were skipped because they have other
+    /// software's programs, which must see every packet.
+    pub fn attach_pods(&mut self, veths: &BTreeMap<u32, String>) -> Result<BTreeSet<u32>> {
+        let mut skipped = BTreeSet::new();
+        let veths = veths.iter().filter(|_| self.options.is_offload_enabled());
+        let veths: BTreeMap<u32, &String> = veths.map(|(index, name)| (*index, name)).collect();
+        for (&index, name) in &veths {
+            if !self.is_bypass_forced() && has_foreign_programs(name) {
+                skipped.insert(index);
             }
         }
-        let keeps = |index| ends.contains_key(&index) && !taken.contains(&index);
-        self.detach_where(|kind, index| is_of_pod(kind) && !keeps(index))?;
-        for (&index, name) in ends.iter().filter(|(index, _)| keeps(**index)) {
-            for (program_name, direction) in PROGRAMS {
-                let pin = self.pin(program_name, index);
-                if self.pods.contains(&index) && pin.exists() {
+        let should_attach = |index| veths.contains_key(&index) && !skipped.contains(&index);
+        self.detach_matching_links(|kind, index| is_pod_link(kind) && !should_attach(index))?;
+        for (&index, name) in veths.iter().filter(|(index, _)| should_attach(**index)) {
+            for (program_name, direction) in POD_PROGRAMS {
+                let pin = self.link_pin_path(program_name, index);
+                if self.pod_veths.contains(&index) && pin.exists() {
                     continue;
                 }
-                let classifier: &mut SchedClassifier = program(&mut self.ebpf, program_name)?;
+                let classifier: &mut SchedClassifier = find_program(&mut self.ebpf, program_name)?;
                 if classifier.fd().is_err() {
-                    classifier.load().map_err(refused(program_name))?;
+                    classifier.load().map_err(load_error(program_name))?;
                 }
-                link(classifier, name, direction, &pin).map_err(|reason| {
+                attach_tcx_link(classifier, name, direction, &pin).map_err(|reason| {
                     DatapathError::Attach {
                         interface: name.to_string(),
                         program: program_name,
@@ -103,74 +110,87 @@ impl Datapath {
                 })?;
             }
         }
-        self.pods = ends.into_keys().filter(|it| !taken.contains(it)).collect();
-        self.maps.pods.set(0, self.pods.len() as u64);
-        Ok(taken)
+        self.pod_veths = veths
+            .into_keys()
+            .filter(|index| !skipped.contains(index))
+            .collect();
+        self.maps
+            .attached_pod_count
+            .set(0, self.pod_veths.len() as u64);
+        Ok(skipped)
     }
 
-    /// Whether packets go past the stack also where others count on seeing all of them.
-    pub fn ignores_others(&self) -> bool {
+    /// Returns whether packets bypass the stack even on pod veths that have a qdisc or other
+    /// software's TC programs (`--local-path direct`).
+    pub fn is_bypass_forced(&self) -> bool {
         self.options.local_path == LocalPath::Direct
     }
 
-    /// What [`Admissions::serve`] serves; none where no packet goes past the stack. To be called once.
-    #[allow(deprecated, reason = "its successor is an unsafe function")]
-    pub fn admissions(&mut self) -> Result<Option<Admissions>> {
-        if !self.options.offloads() {
+    /// Creates the handler of offload requests, to be run with [`OffloadApprover::serve`]. Returns
+    /// `None` if offloading is disabled. Call it only once.
+    #[allow(deprecated, reason = "the replacement API is unsafe")]
+    pub fn take_offload_approver(&mut self) -> Result<Option<OffloadApprover>> {
+        if !self.options.is_offload_enabled() {
             return Ok(None);
         }
-        let absent = |map: &str| DatapathError::Object {
+        let missing_map = |map: &str| DatapathError::MissingFromObject {
             what: format!("map {map}"),
         };
         let Some(Map::Array(offloads)) = self.ebpf.take_map("OFFLOADS") else {
-            return Err(absent("OFFLOADS"));
+            return Err(missing_map("OFFLOADS"));
         };
-        let asked = self.ebpf.take_map("ADMISSIONS");
-        let asked = asked.ok_or_else(|| absent("ADMISSIONS"))?;
-        let asked = RingBuf::try_from(asked).map_err(DatapathError::map("ADMISSIONS"))?;
-        let asked = AsyncFd::new(asked).map_err(|error| DatapathError::Map {
-            map: "ADMISSIONS",
-            reason: causes(error),
+        let requests = self.ebpf.take_map("BYPASS_REQUESTS");
+        let requests = requests.ok_or_else(|| missing_map("BYPASS_REQUESTS"))?;
+        let requests = RingBuf::try_from(requests)
+            .map_err(DatapathError::from_map_error("BYPASS_REQUESTS"))?;
+        let requests = AsyncFd::new(requests).map_err(|error| DatapathError::Map {
+            map: "BYPASS_REQUESTS",
+            reason: format_error_chain(error),
         })?;
-        Ok(Some(Admissions {
-            asked,
-            offloads: Words::new("OFFLOADS", offloads)?,
-            secret: Words::open(&maps_dir(&self.options.pin_dir), "SECRET")?.get(0),
+        Ok(Some(OffloadApprover {
+            requests,
+            offloads: MmapArray::new("OFFLOADS", offloads)?,
+            secret: MmapArray::open_pinned(&maps_dir(&self.options.pin_dir), "SECRET")?.get(0),
         }))
     }
 }
 
-/// Whether others have programs on an interface. One that has gone meanwhile is taken, too.
-fn is_taken(interface: &str) -> bool {
-    PROGRAMS.iter().any(|(_, direction)| {
+/// Returns whether other software has TCX programs on an interface. Also returns true if the
+/// interface no longer exists.
+fn has_foreign_programs(interface: &str) -> bool {
+    POD_PROGRAMS.iter().any(|(_, direction)| {
         let Ok((_, programs)) = SchedClassifier::query_tcx(interface, *direction) else {
             return true;
         };
-        let own = |name: Option<&str>| name.is_some_and(|it| it.starts_with(OWN));
-        !programs.iter().all(|it| own(it.name_as_str()))
+        let is_naru_program =
+            |name: Option<&str>| name.is_some_and(|name| name.starts_with(PROGRAM_NAME_PREFIX));
+        !programs
+            .iter()
+            .all(|program| is_naru_program(program.name_as_str()))
     })
 }
 
-impl Admissions {
-    /// Admits connections as they ask for it, once the host's connection tracking knows that it will not
-    /// see all of their packets.
+impl OffloadApprover {
+    /// Approves offload requests as they arrive. Each connection is first set to liberal TCP
+    /// tracking in conntrack, which will no longer see all of its packets.
     pub async fn serve(mut self) {
-        let mut refusal = None;
-        while let Ok(mut ready) = self.asked.readable_mut().await {
+        let mut last_errno = None;
+        while let Ok(mut ready) = self.requests.readable_mut().await {
             let mut tuples = Vec::new();
             while let Some(item) = ready.get_inner_mut().next() {
                 if item.len() >= size_of::<Tuple>() {
-                    // SAFETY: integers, of which any bits are valid.
+                    // SAFETY: the item is long enough, and a `Tuple` holds only integers, so any
+                    // bit pattern is valid.
                     tuples.push(unsafe { ptr::read_unaligned(item.as_ptr().cast::<Tuple>()) });
                 }
             }
             ready.clear_ready();
             for tuple in tuples {
-                match self.admit(&tuple) {
+                match self.approve_connection(&tuple) {
                     Ok(()) => {}
-                    Err(error) if refusal == error.raw_os_error() => {}
+                    Err(error) if last_errno == error.raw_os_error() => {}
                     Err(error) => {
-                        refusal = error.raw_os_error();
+                        last_errno = error.raw_os_error();
                         tracing::warn!(
                             "connections to pods of this node go through the kernel's network stack, \
                              because its connection tracking cannot be changed: {error}"
@@ -181,19 +201,19 @@ impl Admissions {
         }
     }
 
-    fn admit(&self, client: &Tuple) -> io::Result<()> {
+    fn approve_connection(&self, client: &Tuple) -> io::Result<()> {
         let socket = |addr: lb_common::Addr, port: lb_common::Port| {
             SocketAddr::new(addr.to_ip(), port.get())
         };
-        net::be_liberal(
+        net::set_conntrack_liberal(
             socket(client.src, client.src_port),
             socket(client.dst, client.dst_port),
         )?;
         for tuple in [*client, client.reversed()] {
             let key = hash::tuple_hash(&tuple, self.secret);
-            let entry = Offload::admitted(key).words();
-            let place = hash::reduce(key, offload::LEN as u32) as usize * entry.len();
-            for (word, value) in (place..).zip(entry) {
+            let entry = OffloadEntry::new_approved(key).words();
+            let offset = hash::reduce_to_range(key, offload::LEN as u32) as usize * entry.len();
+            for (word, value) in (offset..).zip(entry) {
                 self.offloads.set(word, value);
             }
         }

@@ -1,111 +1,114 @@
-//! Opening the datapath: new, or what an earlier agent has left.
+//! Opens the datapath, either creating it or reusing the maps that a previous agent has pinned.
 
 use std::{collections::BTreeSet, fs, panic::resume_unwind, path::PathBuf, sync::Arc, thread};
 
 use aya::{Ebpf, programs::SchedClassifier};
-use lb_model::causes;
+use lb_model::format_error_chain;
 
 use super::{
-    DatapathError, Lock, Options, Result,
-    apply::Live,
-    flow_maps::{self, Records},
+    DatapathError, Options, PinDirLock, Result,
+    apply::LiveState,
+    create_private_dir,
+    flow_maps::{self, FlowTables},
     host_flows::HostFlows,
     is_maps_dir,
     load::{
-        LINKS, Maps, TC_EGRESS, TC_INGRESS, check_pinned, draw_secret, for_this_kernel, load,
-        program, refused, xdp_program,
+        LINKS_DIR, Maps, TC_EGRESS, TC_INGRESS, adapt_object_to_kernel, check_pinned_maps,
+        find_program, init_hash_secret, load_error, load_object, load_xdp_program,
     },
-    lock, make_dir, maps_dir, remove_tree,
+    lock_pin_dir, maps_dir, remove_tree,
 };
 
-/// The loaded programs and their maps.
+/// The loaded BPF programs and their maps.
 pub struct Datapath {
     pub(super) options: Options,
     pub(super) ebpf: Ebpf,
-    /// The dry-run twin of the XDP program, over the same maps.
-    pub(super) twin: Ebpf,
+    /// The dry-run copy of the XDP program, which shares the pinned maps.
+    pub(super) dry_run_ebpf: Ebpf,
     pub(super) maps: Maps,
-    pub(super) records: Arc<Records>,
+    pub(super) flow_tables: Arc<FlowTables>,
     pub(super) host_flows: HostFlows,
-    pub(super) live: Live,
-    /// The host's ends of pods' cables that the programs are attached to.
-    pub(super) pods: BTreeSet<u32>,
-    /// Whose sockets are served.
+    pub(super) live: LiveState,
+    /// Interface indices of the pod veths (host ends) that the programs are attached to.
+    pub(super) pod_veths: BTreeSet<u32>,
+    /// The cgroup that the socket programs are attached to, if any.
     pub(super) cgroup: Option<PathBuf>,
-    _lock: Lock,
+    _lock: PinDirLock,
 }
 
 impl Datapath {
-    /// Loads the programs over the maps pinned below `options.pin_dir`, new ones where
-    /// there are none, without attaching anything.
+    /// Loads the programs without attaching them. Maps pinned below `options.pin_dir` are reused,
+    /// and missing ones are created.
     ///
-    /// `object` is the kernel program as compiled, `lb_object::OBJECT`. Call
-    /// [`super::preflight`] first.
+    /// `object` is the compiled BPF object, `lb_object::OBJECT`. Call [`super::preflight`] first.
     pub fn open(object: &[u8], options: Options) -> Result<Self> {
-        let object = &for_this_kernel(object)?;
-        let lock = lock(&options.pin_dir)?;
+        let object = &adapt_object_to_kernel(object)?;
+        let lock = lock_pin_dir(&options.pin_dir)?;
         let dir = maps_dir(&options.pin_dir);
-        make_dir(&dir)?;
-        make_dir(&options.pin_dir.join(LINKS))?;
-        check_pinned(&dir)?;
-        let empty = !dir.join("BACKENDS").exists();
-        let new = flow_maps::pinned_buckets(&dir)?.is_none();
-        if new {
-            // Of a start that failed half-way: they would be of another size.
-            flow_maps::unpin(&dir)?;
+        create_private_dir(&dir)?;
+        create_private_dir(&options.pin_dir.join(LINKS_DIR))?;
+        check_pinned_maps(&dir)?;
+        let maps_are_new = !dir.join("BACKENDS").exists();
+        let flow_tables_are_new = flow_maps::pinned_bucket_count(&dir)?.is_none();
+        if flow_tables_are_new {
+            // Remove leftovers of a start that failed halfway, which may have a different size.
+            flow_maps::unpin_flow_tables(&dir)?;
         }
-        let loaded = load(object, &options, &dir, false);
-        if new && loaded.is_err() {
-            // Or the next start would want as much memory again.
-            flow_maps::unpin(&dir)?;
+        let loaded = load_object(object, &options, &dir, false);
+        if flow_tables_are_new && loaded.is_err() {
+            // Otherwise the next start would reuse their size and need as much memory again.
+            flow_maps::unpin_flow_tables(&dir)?;
         }
         let mut ebpf = loaded?;
-        let mut twin = load(object, &options, &dir, true)?;
-        // The verifier takes most of a start: it has two CPUs.
+        let mut dry_run_ebpf = load_object(object, &options, &dir, true)?;
+        // Verification takes most of the startup time, so load the programs on two threads.
         thread::scope(|scope| {
-            let explains = scope.spawn(|| xdp_program(&mut twin, true).map(drop));
+            let dry_run_loader =
+                scope.spawn(|| load_xdp_program(&mut dry_run_ebpf, true).map(drop));
             for name in [TC_EGRESS, TC_INGRESS] {
-                let classifier: &mut SchedClassifier = program(&mut ebpf, name)?;
-                classifier.load().map_err(refused(name))?;
+                let classifier: &mut SchedClassifier = find_program(&mut ebpf, name)?;
+                classifier.load().map_err(load_error(name))?;
             }
-            // Its kind for drivers without XDP waits until an interface wants it.
-            xdp_program(&mut ebpf, true)?;
-            explains.join().unwrap_or_else(|panic| resume_unwind(panic))
+            // The program for generic XDP is loaded later, when an interface needs it.
+            load_xdp_program(&mut ebpf, true)?;
+            dry_run_loader
+                .join()
+                .unwrap_or_else(|panic| resume_unwind(panic))
         })?;
-        let mut maps = Maps::take(&mut ebpf, &mut twin)?;
-        let records = Arc::new(Records::open(&options.pin_dir)?);
-        draw_secret(&dir)?;
-        let live = if empty {
-            Live::default()
+        let mut maps = Maps::take_from_objects(&mut ebpf, &mut dry_run_ebpf)?;
+        let flow_tables = Arc::new(FlowTables::open(&options.pin_dir)?);
+        init_hash_secret(&dir)?;
+        let live = if maps_are_new {
+            LiveState::default()
         } else {
-            Live::read(&mut maps)?
+            LiveState::read_from_maps(&mut maps)?
         };
         let mut datapath = Self {
             options,
             ebpf,
-            twin,
+            dry_run_ebpf,
             maps,
-            records,
+            flow_tables,
             host_flows: HostFlows::open(&dir)?,
             live,
-            pods: BTreeSet::new(),
+            pod_veths: BTreeSet::new(),
             cgroup: None,
             _lock: lock,
         };
-        datapath.close_filter();
-        datapath.set_near();
-        datapath.set_near_frontends(None);
-        datapath.doubt_replies()?;
+        datapath.prune_address_filter();
+        datapath.rebuild_device_cache();
+        datapath.rebuild_frontend_cache(None);
+        datapath.saturate_reply_filter()?;
         Ok(datapath)
     }
 
-    /// Removes the maps of other ABI versions: call it once the links run this
-    /// version's programs, since nothing reads the old ones any more.
-    pub fn remove_other_versions(&self) -> Result<()> {
+    /// Removes the pinned maps of other ABI versions. Call it once all links run this version's
+    /// programs, so that nothing reads the old maps.
+    pub fn remove_maps_of_other_abi_versions(&self) -> Result<()> {
         let own = maps_dir(&self.options.pin_dir);
         let dir = &self.options.pin_dir;
-        for entry in fs::read_dir(dir).map_err(DatapathError::file(dir))? {
-            let path = entry.map_err(DatapathError::file(dir))?.path();
+        for entry in fs::read_dir(dir).map_err(DatapathError::from_io_error(dir))? {
+            let path = entry.map_err(DatapathError::from_io_error(dir))?.path();
             if path != own && is_maps_dir(&path) {
                 remove_tree(&path, &mut Vec::new())?;
                 tracing::info!("removed {}, maps of another version", path.display());
@@ -114,7 +117,8 @@ impl Datapath {
         Ok(())
     }
 
-    /// The packet log, where it was asked for: drain it to keep its buffer from filling.
+    /// Returns the reader of the packet log, or `None` if packet logging is off. The caller must
+    /// drain it to keep its buffer from filling.
     pub fn packet_log(&mut self) -> Result<Option<aya_log::EbpfLogger<&'static dyn log::Log>>> {
         if !self.options.log_packets {
             return Ok(None);
@@ -123,7 +127,7 @@ impl Datapath {
             .map(Some)
             .map_err(|error| DatapathError::Map {
                 map: "AYA_LOGS",
-                reason: causes(&error),
+                reason: format_error_chain(&error),
             })
     }
 }

@@ -1,4 +1,4 @@
-//! What is pinned, and what errors of aya mean.
+//! Helpers for opening and removing pins, and for classifying aya's errors.
 
 use std::{error::Error, fs, io, path::Path};
 
@@ -8,8 +8,8 @@ use aya::programs::{
 };
 use nix::errno::Errno;
 
-/// The link pinned at `path`, if there is one.
-pub(super) fn pinned(path: &Path) -> Result<Option<PinnedLink>, LinkError> {
+/// Opens the link pinned at `path`. Returns `None` if no such pin exists.
+pub(super) fn open_pinned_link(path: &Path) -> Result<Option<PinnedLink>, LinkError> {
     match PinnedLink::from_pin(path) {
         Ok(link) => Ok(Some(link)),
         Err(LinkError::SyscallError(error)) if error.io_error.kind() == io::ErrorKind::NotFound => {
@@ -19,13 +19,13 @@ pub(super) fn pinned(path: &Path) -> Result<Option<PinnedLink>, LinkError> {
     }
 }
 
-/// Whether the interface of a link has gone.
+/// Returns whether `error` means that a link's interface no longer exists (`ENOLINK`).
 pub(super) fn device_is_gone(error: &ProgramError) -> bool {
-    errno(error) == Some(Errno::ENOLINK)
+    find_errno(error) == Some(Errno::ENOLINK)
 }
 
-/// The errno at the bottom of an error's causes.
-pub(super) fn errno(error: &(dyn Error + 'static)) -> Option<Errno> {
+/// Returns the first OS error code in an error's chain of causes.
+pub(super) fn find_errno(error: &(dyn Error + 'static)) -> Option<Errno> {
     let mut current = Some(error);
     while let Some(error) = current {
         if let Some(code) = error
@@ -39,7 +39,7 @@ pub(super) fn errno(error: &(dyn Error + 'static)) -> Option<Errno> {
     None
 }
 
-/// Removes a pin.
-pub(super) fn remove(pin: &Path) -> Result<(), String> {
+/// Deletes the pin at the given path. The error message includes the path.
+pub(super) fn remove_pin(pin: &Path) -> Result<(), String> {
     fs::remove_file(pin).map_err(|error| format!("{}: {error}", pin.display()))
 }

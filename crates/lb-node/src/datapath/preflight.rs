@@ -1,4 +1,5 @@
-//! Checks that loading can succeed, so that a failure is explained before it happens.
+//! Checks the prerequisites for loading the BPF programs, so that a missing one gets a clear error
+//! message.
 
 use std::{
     fs,
@@ -9,35 +10,37 @@ use nix::{mount::MsFlags, sys::statfs};
 
 use super::{DatapathError, Result};
 
-/// Capabilities by their bit in `CapEff` (include/uapi/linux/capability.h).
-const NEEDED: [(u32, &str); 4] = [
+/// The required capabilities, each with its bit number in `CapEff`
+/// (include/uapi/linux/capability.h).
+const REQUIRED_CAPABILITIES: [(u32, &str); 4] = [
     (12, "cap_net_admin"),
     (13, "cap_net_raw"),
     (38, "cap_perfmon"),
     (39, "cap_bpf"),
 ];
-/// Old kernels and some containers grant everything through this one.
+/// Bit number of `CAP_SYS_ADMIN`, which old kernels and some containers grant in place of `CAP_BPF`
+/// and `CAP_PERFMON`.
 const SYS_ADMIN: u32 = 21;
 const BPFFS: &str = "/sys/fs/bpf";
 
-/// Checks privileges and kernel, and mounts a BPF file system at `/sys/fs/bpf` where
-/// `pin_dir` wants one and none is there.
+/// Checks the process's privileges and the kernel's BPF support. Mounts a BPF file system at
+/// `/sys/fs/bpf` if `pin_dir` is below that path and none is mounted.
 pub fn preflight(pin_dir: &Path) -> Result<()> {
-    privileges()?;
-    kernel()?;
-    bpffs(pin_dir)
+    check_privileges()?;
+    check_kernel()?;
+    ensure_bpffs_mounted(pin_dir)
 }
 
-fn privileges() -> Result<()> {
+fn check_privileges() -> Result<()> {
     let path = Path::new("/proc/self/status");
-    let status = fs::read_to_string(path).map_err(DatapathError::file(path))?;
-    let held = status
+    let status = fs::read_to_string(path).map_err(DatapathError::from_io_error(path))?;
+    let effective = status
         .lines()
         .find_map(|line| line.strip_prefix("CapEff:"))
         .and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok())
         .unwrap_or(0);
-    let has = |bit: u32| held >> bit & 1 == 1;
-    let missing: Vec<_> = NEEDED
+    let has = |bit: u32| effective >> bit & 1 == 1;
+    let missing: Vec<_> = REQUIRED_CAPABILITIES
         .iter()
         .filter(|(bit, _)| !(has(*bit) || *bit >= 38 && has(SYS_ADMIN)))
         .map(|(_, name)| *name)
@@ -50,9 +53,9 @@ fn privileges() -> Result<()> {
     })
 }
 
-fn kernel() -> Result<()> {
-    let release = release();
-    let refuse = |what: &str, config| {
+fn check_kernel() -> Result<()> {
+    let release = read_kernel_release();
+    let make_error = |what: &str, config| {
         Err(DatapathError::Kernel {
             release: release.trim().to_owned(),
             what: what.to_owned(),
@@ -60,16 +63,16 @@ fn kernel() -> Result<()> {
         })
     };
     if !Path::new("/proc/sys/kernel/unprivileged_bpf_disabled").exists() {
-        return refuse("it has no BPF system call", "CONFIG_BPF_SYSCALL");
+        return make_error("it has no BPF system call", "CONFIG_BPF_SYSCALL");
     }
     if aya::features().btf().is_none() {
-        return refuse(
+        return make_error(
             "it does not accept BTF type information",
             "CONFIG_DEBUG_INFO_BTF",
         );
     }
     if kernel_version() < (6, 1) {
-        return refuse(
+        return make_error(
             "6.1 is the oldest version that is tested",
             "CONFIG_NET_CLS_BPF",
         );
@@ -77,21 +80,21 @@ fn kernel() -> Result<()> {
     Ok(())
 }
 
-/// Version and patch level of this kernel; zeros where they cannot be read.
+/// Returns the running kernel's major and minor version, or zeros if they cannot be read.
 pub(super) fn kernel_version() -> (u32, u32) {
-    let release = release();
+    let release = read_kernel_release();
     let mut numbers = release
         .split(['.', '-'])
         .map(|part| part.parse().unwrap_or(0));
     (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0))
 }
 
-fn release() -> String {
+fn read_kernel_release() -> String {
     fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default()
 }
 
-fn bpffs(pin_dir: &Path) -> Result<()> {
-    let refuse = |reason: String| DatapathError::NoBpffs {
+fn ensure_bpffs_mounted(pin_dir: &Path) -> Result<()> {
+    let make_error = |reason: String| DatapathError::NoBpffs {
         path: pin_dir.to_path_buf(),
         reason,
     };
@@ -104,11 +107,11 @@ fn bpffs(pin_dir: &Path) -> Result<()> {
         .ancestors()
         .find(|dir| dir.exists())
         .unwrap_or(Path::new("/"));
-    if is_bpffs(existing).map_err(|error| refuse(error.to_string()))? {
+    if is_bpffs(existing).map_err(|error| make_error(error.to_string()))? {
         return Ok(());
     }
     if !pin_dir.starts_with(BPFFS) {
-        return Err(refuse("and it is not below /sys/fs/bpf".into()));
+        return Err(make_error("and it is not below /sys/fs/bpf".into()));
     }
     nix::mount::mount(
         Some("bpf"),
@@ -117,7 +120,7 @@ fn bpffs(pin_dir: &Path) -> Result<()> {
         MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC,
         None::<&str>,
     )
-    .map_err(|error| refuse(format!("mounting one failed: {error}")))?;
+    .map_err(|error| make_error(format!("mounting one failed: {error}")))?;
     tracing::info!("mounted a BPF file system at {BPFFS}");
     if mount_namespace("self") != mount_namespace("1") {
         tracing::warn!(

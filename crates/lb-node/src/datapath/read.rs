@@ -1,53 +1,58 @@
-//! Reading back: counters, flows, and the sweep of flows that are over.
+//! Reads counters and flows from the BPF maps.
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
 use lb_common::{
-    Addr, AddressUse, Backend, Flow, Hook, Port, Protocol, Stats, Tuple, Verdict, VerdictCount,
-    flow::tick,
+    Addr, AddressRoles, Backend, Flow, Hook, Port, Protocol, Stats, Tuple, Verdict, VerdictCount,
+    flow::ns_to_ticks,
 };
 use nix::time::{ClockId, clock_gettime};
 
-use super::{Datapath, DatapathError, Records, Result};
+use super::{Datapath, DatapathError, FlowTables, Result};
 
-/// A flow as the table holds it.
+/// A flow from the flow table together with its backend, as listed by `naru flows`.
 #[derive(Clone, Copy, Debug)]
 pub struct FlowEntry {
-    /// The client's packet.
+    /// The flow's tuple as sent by the client.
     pub tuple: Tuple,
-    /// What is recorded of it.
+    /// The contents of the flow's entry: backend id, state and expiry.
     pub flow: Flow,
-    /// The source that its backend sees, where that is not the client.
+    /// The source address and port that the backend sees, if the flow is source-NATed.
     pub snat: Option<(Addr, Port)>,
-    /// The backend that serves it; none where that is gone.
+    /// The backend that serves the flow, or `None` if it has been removed and no longer receives
+    /// the flow's packets.
     pub backend: Option<Backend>,
-    /// For how long it has been silent, in ticks (about seconds).
-    pub idle: u32,
+    /// Time since the flow was last refreshed, in ticks of about one second.
+    pub idle_ticks: u32,
 }
 
-/// The current tick of the flows' clock.
-pub(super) fn now() -> Result<u32> {
+/// Returns the current time in ticks, the unit of flow timeouts (about one second).
+pub(super) fn current_tick() -> Result<u32> {
     let time = clock_gettime(ClockId::CLOCK_MONOTONIC).map_err(|error| DatapathError::Map {
         map: "FLOWS",
         reason: format!("clock_gettime: {error}"),
     })?;
     let ns = time.tv_sec().cast_unsigned() * 1_000_000_000 + time.tv_nsec().cast_unsigned();
-    Ok(tick(ns))
+    Ok(ns_to_ticks(ns))
 }
 
 impl Datapath {
-    /// The addresses that the program knows, with what they mean to it.
-    pub fn addresses(&self) -> impl Iterator<Item = (Addr, AddressUse)> + '_ {
-        let addresses = self.maps.addresses.live.iter();
+    /// Returns the addresses in the `ADDRESSES` map, each with its roles.
+    pub fn addresses(&self) -> impl Iterator<Item = (Addr, AddressRoles)> + '_ {
+        let addresses = self.maps.addresses.entries.iter();
         addresses.map(|(&addr, &usage)| (addr, usage))
     }
 
-    /// Packets by hook and verdict, all CPUs added up; those that never occurred left out.
-    pub fn verdicts(&self) -> Result<Vec<(Hook, Verdict, VerdictCount)>> {
+    /// Returns the packet and byte counts for each hook and verdict, summed over all CPUs. Zero
+    /// counts are omitted.
+    pub fn verdict_counts(&self) -> Result<Vec<(Hook, Verdict, VerdictCount)>> {
         let mut counts = Vec::new();
         for hook in Hook::ALL {
             for &verdict in Verdict::ALL {
-                let total = self.maps.verdicts.sum(verdict.counter(hook))?;
+                let total = self
+                    .maps
+                    .verdicts
+                    .sum_over_cpus(verdict.counter_index(hook))?;
                 if total.packets > 0 {
                     counts.push((hook, verdict, total));
                 }
@@ -56,43 +61,44 @@ impl Datapath {
         Ok(counts)
     }
 
-    /// Counters of the service with this index.
+    /// Returns the traffic counters of the service at `index`, summed over all CPUs.
     pub fn service_stats(&self, index: u32) -> Result<Stats> {
-        self.maps.service_stats.sum(index)
+        self.maps.service_stats.sum_over_cpus(index)
     }
 
-    /// Counters of the backend with this index.
+    /// Returns the traffic counters of the backend at `index`, summed over all CPUs.
     pub fn backend_stats(&self, index: u32) -> Result<Stats> {
-        self.maps.backend_stats.sum(index)
+        self.maps.backend_stats.sum_over_cpus(index)
     }
 
-    /// How many recorded flows each backend has that are not over, by where it is.
-    pub fn connections(&self) -> Result<BTreeMap<SocketAddr, u64>> {
-        let now = now()?;
-        let open = self.records.iter().map(|it| it.flow);
+    /// Counts the open connections of each backend, by backend address. Stateless flows have no
+    /// entry and are not counted.
+    pub fn count_connections_by_backend(&self) -> Result<BTreeMap<SocketAddr, u64>> {
+        let now = current_tick()?;
+        let open = self.flow_tables.iter().map(|stored| stored.flow);
         let open = open.filter(|flow| !flow.is_expired(now) && !flow.state.is_closed());
         let mut connections = BTreeMap::new();
         for flow in open {
             let backend = self.live.backends.get(flow.backend.index());
-            if let Some(it) = backend.filter(|it| it.is(flow.backend)) {
-                let at = SocketAddr::new(it.addr.to_ip(), it.port.get());
-                *connections.entry(at).or_default() += 1;
+            if let Some(backend) = backend.filter(|backend| backend.has_id(flow.backend)) {
+                let address = SocketAddr::new(backend.addr.to_ip(), backend.port.get());
+                *connections.entry(address).or_default() += 1;
             }
         }
         Ok(connections)
     }
 
-    /// The records of flows, for who reads them beside the agent's own work.
-    pub fn records(&self) -> Arc<Records> {
-        Arc::clone(&self.records)
+    /// Returns a shared handle to the flow tables, for reading them from another thread.
+    pub fn flow_tables(&self) -> Arc<FlowTables> {
+        Arc::clone(&self.flow_tables)
     }
 
-    /// The flows in the table, at most `limit`, and whether there are more.
-    pub fn flows(&self, limit: usize) -> Result<(Vec<FlowEntry>, bool)> {
-        let now = now()?;
+    /// Returns up to `limit` unexpired flows from the flow table, and whether there are more.
+    pub fn list_flows(&self, limit: usize) -> Result<(Vec<FlowEntry>, bool)> {
+        let now = current_tick()?;
         let mut flows = Vec::new();
-        for record in self.records.iter() {
-            let (tuple, flow) = (record.tuple, record.flow);
+        for stored in self.flow_tables.iter() {
+            let (tuple, flow) = (stored.tuple, stored.flow);
             if flow.is_expired(now) {
                 continue;
             }
@@ -100,14 +106,14 @@ impl Datapath {
                 return Ok((flows, true));
             }
             let backend = self.live.backends.get(flow.backend.index());
-            let gone_flows = self.options.gone_flows;
-            let kept = backend.filter(|backend| gone_flows.keep(&tuple, &flow, backend));
+            let policy = self.options.removed_backend_policy;
+            let serving = backend.filter(|backend| policy.keeps_forwarding(&tuple, &flow, backend));
             flows.push(FlowEntry {
                 tuple,
                 flow,
-                snat: record.snat(),
-                backend: kept.copied(),
-                idle: flow.idle(now, tuple.protocol == Protocol::Tcp as u8),
+                snat: stored.snat_endpoint(),
+                backend: serving.copied(),
+                idle_ticks: flow.idle_ticks(now, tuple.protocol == Protocol::Tcp as u8),
             });
         }
         Ok((flows, false))

@@ -1,5 +1,5 @@
-//! The node's own sockets: the programs on a cgroup, whose links are pinned like those of
-//! interfaces, and the frontends that they know.
+//! Attaches the cgroup programs that load-balance the node's own sockets. Their links are pinned
+//! like those on interfaces.
 
 use std::{
     fs::{self, File},
@@ -13,18 +13,19 @@ use aya::programs::{
     CgroupAttachMode, CgroupSkb, CgroupSkbAttachType, CgroupSockAddr, ProgramError,
     links::{FdLink, LinkError},
 };
-use lb_model::causes;
+use lb_model::format_error_chain;
 use nix::fcntl::{Flock, FlockArg};
 
 use super::{
     Datapath, DatapathError, Result, cgroup,
-    load::{LINKS, program, refused},
-    pins::pinned,
+    load::{LINKS_DIR, find_program, load_error},
+    pins::open_pinned_link,
     unpin,
 };
 
-/// What answers a call comes first: where nothing was translated it does nothing.
-const PROGRAMS: [&str; 8] = [
+/// The socket programs, in attach order. Those that translate addresses back come first, because
+/// they do nothing until a destination has been translated.
+const SOCKET_PROGRAMS: [&str; 8] = [
     "naru_getpeername4",
     "naru_getpeername6",
     "naru_recvmsg4",
@@ -35,57 +36,61 @@ const PROGRAMS: [&str; 8] = [
     "naru_connect6",
 ];
 
-/// The program by which another agent is recognized.
+/// Name of the IPv4 `connect` program. Another Naru agent on the same cgroup is detected by this
+/// name.
 const CONNECT4: &str = "naru_connect4";
 
-/// What keeps those out that source ranges do not name.
-const GUARD: &str = "naru_guard";
+/// Name of the cgroup egress program that enforces source ranges for the node's own sockets.
+const SOURCE_RANGE_PROGRAM: &str = "naru_guard";
 
 impl Datapath {
-    /// Attaches the socket programs to a cgroup (version 2), in the place of those of an
-    /// earlier agent; without one takes such away.
+    /// Attaches the socket programs to a cgroup (version 2), replacing those of a previous agent.
+    /// If `cgroup` is `None`, detaches them instead.
     ///
-    /// For a moment old and new both run: what one has translated is no frontend to the
-    /// other.
-    pub fn attach_sockets(&mut self, cgroup: Option<&Path>) -> Result<()> {
+    /// Old and new programs both run for a moment. This is harmless, because an address that one
+    /// has translated is not a frontend for the other.
+    pub fn attach_socket_programs(&mut self, cgroup: Option<&Path>) -> Result<()> {
         let Some(path) = cgroup else {
-            let mut all = PROGRAMS.iter().chain([&GUARD]);
-            return all.try_for_each(|name| unpin::link(&self.socket_pin(name)));
+            let mut all = SOCKET_PROGRAMS.iter().chain([&SOURCE_RANGE_PROGRAM]);
+            return all.try_for_each(|name| unpin::detach_and_remove(&self.socket_pin_path(name)));
         };
-        let cgroup = File::open(path).map_err(DatapathError::file(path))?;
+        let cgroup = File::open(path).map_err(DatapathError::from_io_error(path))?;
         let _lock = lock_cgroup(path);
         self.check_other_agents(path, &cgroup)?;
-        for name in PROGRAMS {
-            let socket: &mut CgroupSockAddr = program(&mut self.ebpf, name)?;
+        for name in SOCKET_PROGRAMS {
+            let socket: &mut CgroupSockAddr = find_program(&mut self.ebpf, name)?;
             if socket.fd().is_err() {
-                socket.load().map_err(refused(name))?;
+                socket.load().map_err(load_error(name))?;
             }
-            // Links always go beside others; the kernel refuses to be told so.
+            // Links always coexist with other programs, and the kernel rejects the flag that asks
+            // for it.
             let id = socket.attach(&cgroup, CgroupAttachMode::Single);
             let link = id.and_then(|id| socket.take_link(id));
             self.replace_link(path, name, link)?;
         }
         self.cgroup = Some(path.to_owned());
-        self.guard_sockets(true)
+        self.sync_source_range_program(true)
     }
 
-    /// Refuses a cgroup on which another agent translates one of this agent's frontends: the
-    /// program that was attached first would decide for both. Agents with different frontends can
-    /// share a cgroup, and an agent that is attached already stays.
+    /// Fails if another agent translates one of this agent's frontends on the cgroup, because the
+    /// program attached first would decide for both. Agents with different frontends can share a
+    /// cgroup, and an agent that is already attached only logs a warning.
     fn check_other_agents(&self, path: &Path, cgroup: &File) -> Result<()> {
-        let mut ids = unpin::query_connect4(cgroup, false).map_err(DatapathError::file(path))?;
+        let mut ids =
+            unpin::query_connect4(cgroup, false).map_err(DatapathError::from_io_error(path))?;
         let attached = ids.len();
         for name in [CONNECT4, &format!("{CONNECT4}-new")] {
-            let link = pinned(&self.socket_pin(name)).ok().flatten();
+            let link = open_pinned_link(&self.socket_pin_path(name)).ok().flatten();
             let own = link.and_then(|link| FdLink::from(link).info().ok());
             ids.retain(|id| own.as_ref().is_none_or(|own| own.program_id() != *id));
         }
-        for other in cgroup::describe(&ids) {
+        for other in cgroup::find_programs_by_id(&ids) {
             if other.name_as_str() != Some(CONNECT4) {
                 continue;
             }
             let mut frontends = cgroup::translated_frontends(&other).into_iter();
-            let shared = frontends.find(|frontend| self.maps.internal.live.contains_key(frontend));
+            let shared = frontends
+                .find(|frontend| self.maps.socket_frontends.entries.contains_key(frontend));
             match shared {
                 Some(frontend) if ids.len() == attached => {
                     return Err(DatapathError::SharedCgroup {
@@ -103,7 +108,7 @@ impl Datapath {
         Ok(())
     }
 
-    /// Pins a link in the place of the one of an earlier agent.
+    /// Pins a new cgroup link and detaches the previous agent's link for the same program.
     fn replace_link<L>(
         &self,
         cgroup: &Path,
@@ -118,47 +123,52 @@ impl Datapath {
             program,
             reason,
         };
-        let link = link.map_err(causes).map_err(failed)?;
-        let link = FdLink::try_from(link).map_err(causes).map_err(failed)?;
-        let pin = self.socket_pin(program);
-        // A BPF file system takes no dots in names.
-        let fresh = self.socket_pin(&format!("{program}-new"));
-        unpin::link(&fresh)?;
-        link.pin(&fresh).map_err(causes).map_err(failed)?;
-        unpin::link(&pin)?;
-        fs::rename(&fresh, &pin).map_err(DatapathError::file(&pin))
+        let link = link.map_err(format_error_chain).map_err(failed)?;
+        let link = FdLink::try_from(link)
+            .map_err(format_error_chain)
+            .map_err(failed)?;
+        let pin = self.socket_pin_path(program);
+        // A BPF file system does not allow dots in names.
+        let temporary_pin = self.socket_pin_path(&format!("{program}-new"));
+        unpin::detach_and_remove(&temporary_pin)?;
+        link.pin(&temporary_pin)
+            .map_err(format_error_chain)
+            .map_err(failed)?;
+        unpin::detach_and_remove(&pin)?;
+        fs::rename(&temporary_pin, &pin).map_err(DatapathError::from_io_error(&pin))
     }
 
-    /// Has the sockets' packets looked at while some service has source ranges: it costs each of them a
-    /// little. With `anew` also where an earlier agent has seen to it.
-    pub(super) fn guard_sockets(&mut self, anew: bool) -> Result<()> {
+    /// Attaches the program that enforces source ranges for local sockets while any service has
+    /// such ranges, and detaches it otherwise, because it adds a small cost to every packet. With
+    /// `replace`, an existing link is replaced too.
+    pub(super) fn sync_source_range_program(&mut self, replace: bool) -> Result<()> {
         let Some(path) = self.cgroup.clone() else {
             return Ok(());
         };
-        let pin = self.socket_pin(GUARD);
-        match (self.live.sources.is_empty(), pin.exists() && !anew) {
-            (true, _) => return unpin::link(&pin),
+        let pin = self.socket_pin_path(SOURCE_RANGE_PROGRAM);
+        match (self.live.source_ranges.is_empty(), pin.exists() && !replace) {
+            (true, _) => return unpin::detach_and_remove(&pin),
             (false, true) => return Ok(()),
             (false, false) => {}
         }
-        let cgroup = File::open(&path).map_err(DatapathError::file(&path))?;
-        let guard: &mut CgroupSkb = program(&mut self.ebpf, GUARD)?;
+        let cgroup = File::open(&path).map_err(DatapathError::from_io_error(&path))?;
+        let guard: &mut CgroupSkb = find_program(&mut self.ebpf, SOURCE_RANGE_PROGRAM)?;
         if guard.fd().is_err() {
-            guard.load().map_err(refused(GUARD))?;
+            guard.load().map_err(load_error(SOURCE_RANGE_PROGRAM))?;
         }
         let (egress, mode) = (CgroupSkbAttachType::Egress, CgroupAttachMode::Single);
         let id = guard.attach(&cgroup, egress, mode);
         let link = id.and_then(|id| guard.take_link(id));
-        self.replace_link(&path, GUARD, link)
+        self.replace_link(&path, SOURCE_RANGE_PROGRAM, link)
     }
 
-    fn socket_pin(&self, name: &str) -> PathBuf {
-        self.options.pin_dir.join(LINKS).join(name)
+    fn socket_pin_path(&self, name: &str) -> PathBuf {
+        self.options.pin_dir.join(LINKS_DIR).join(name)
     }
 }
 
-/// Serializes agents that attach to one cgroup at the same time. Any user can hold this lock, so
-/// the agent goes on without it after five seconds.
+/// Locks the cgroup directory to serialize agents that attach to it at the same time. Any user can
+/// hold this lock, so the agent proceeds without it after five seconds.
 fn lock_cgroup(path: &Path) -> Option<Flock<File>> {
     for _ in 0..100 {
         match Flock::lock(File::open(path).ok()?, FlockArg::LockExclusiveNonblock) {

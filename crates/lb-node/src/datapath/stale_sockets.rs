@@ -1,6 +1,6 @@
-//! Sockets of the node that are connected to backends that are gone, or to nobody while their
-//! service has a backend again, beside the agent's own work: their datagrams go nowhere, and no
-//! program is asked where they should.
+//! Finds stale UDP sockets on this node: sockets that are connected to a removed backend, or to the
+//! no-backend placeholder although their service has a backend again. Their datagrams are lost,
+//! because no BPF program translates the destination of a connected socket again.
 
 use std::{
     collections::{BTreeSet, HashSet},
@@ -8,55 +8,65 @@ use std::{
 };
 
 use aya::maps::{HashMap, MapData};
-use lb_common::{Addr, Backend, Peer, Port, Protocol, Socket};
+use lb_common::{Addr, Backend, Port, Protocol, SocketKey, SocketTranslation};
 
-use super::{Datapath, Result, maps_dir, named_map::Named};
+use super::{Datapath, Result, maps_dir, named_map::NamedMap};
 
-/// Finds the sockets that UDP backends leave behind, through a handle of its own.
-pub struct Stranded {
-    sockets: Named<HashMap<MapData, Socket, Peer>>,
-    gone: Vec<Backend>,
-    /// Frontends of services that have backends again.
-    served: HashSet<(Addr, Port)>,
+/// Finds the connected UDP sockets that a backend change has made stale. It has its own map handle,
+/// so it can run on another thread.
+pub struct StaleSocketFinder {
+    sockets: NamedMap<HashMap<MapData, SocketKey, SocketTranslation>>,
+    removed_backends: Vec<Backend>,
+    /// The UDP frontends of services that had no backend and now have one.
+    recovered_frontends: HashSet<(Addr, Port)>,
 }
 
 impl Datapath {
-    /// The sockets that UDP backends which went, or came where there was none, since this was asked
-    /// for last have left behind; none where no such backend did.
-    pub fn stranded(&mut self) -> Result<Option<Stranded>> {
-        let mut gone = std::mem::take(&mut self.live.gone);
-        gone.retain(|backend| backend.protocol == Protocol::Udp as u8);
-        let served = std::mem::take(&mut self.live.served);
-        let internal = self.maps.internal.live.iter();
-        let served = internal.filter(|(frontend, index)| {
-            frontend.protocol == Protocol::Udp as u8 && served.contains(index)
+    /// Returns a finder for the sockets made stale since the last call, either because a UDP
+    /// backend was removed or because a UDP service got its first backend. Returns `None` if
+    /// neither happened.
+    pub fn take_stale_sockets(&mut self) -> Result<Option<StaleSocketFinder>> {
+        let mut removed_backends = std::mem::take(&mut self.live.removed_backends);
+        removed_backends.retain(|backend| backend.protocol == Protocol::Udp as u8);
+        let recovered_services = std::mem::take(&mut self.live.recovered_services);
+        let internal = self.maps.socket_frontends.entries.iter();
+        let recovered = internal.filter(|(frontend, index)| {
+            frontend.protocol == Protocol::Udp as u8 && recovered_services.contains(index)
         });
-        let served: HashSet<_> = served.map(|(it, _)| (it.addr, it.port)).collect();
-        if gone.is_empty() && served.is_empty() {
+        let recovered_frontends: HashSet<_> = recovered
+            .map(|(frontend, _)| (frontend.addr, frontend.port))
+            .collect();
+        if removed_backends.is_empty() && recovered_frontends.is_empty() {
             return Ok(None);
         }
-        let sockets = Named::open(&maps_dir(&self.options.pin_dir), "SOCKETS")?;
-        Ok(Some(Stranded {
+        let sockets = NamedMap::open_pinned(&maps_dir(&self.options.pin_dir), "SOCKETS")?;
+        Ok(Some(StaleSocketFinder {
             sockets,
-            gone,
-            served,
+            removed_backends,
+            recovered_frontends,
         }))
     }
 }
 
-impl Stranded {
-    /// The cookie of each socket, and the address that it was translated to: those that are
-    /// connected to that address are stranded.
-    pub fn sockets(&self) -> BTreeSet<(u64, SocketAddr)> {
+impl StaleSocketFinder {
+    /// Returns the cookie of each affected socket and the address that its destination was
+    /// translated to. A socket is stale if it is still connected to that address.
+    pub fn find_sockets(&self) -> BTreeSet<(u64, SocketAddr)> {
         let known = self.sockets.map.iter().filter_map(Result::ok);
         known
-            .filter(|(socket, peer)| {
-                let here = |it: &&Backend| it.addr == socket.addr && it.port == socket.port;
-                if peer.backend.is_none() {
-                    return self.served.contains(&(peer.addr, peer.port));
+            .filter(|(socket, translation)| {
+                let is_socket_destination =
+                    |backend: &&Backend| backend.addr == socket.addr && backend.port == socket.port;
+                if translation.backend.is_none() {
+                    return self
+                        .recovered_frontends
+                        .contains(&(translation.addr, translation.port));
                 }
-                let backend = self.gone.iter().find(|it| it.id == peer.backend);
-                backend.filter(here).is_some()
+                let backend = self
+                    .removed_backends
+                    .iter()
+                    .find(|backend| backend.id == translation.backend);
+                backend.filter(is_socket_destination).is_some()
             })
             .map(|(socket, _)| {
                 let addr = SocketAddr::new(socket.addr.to_ip(), socket.port.get());

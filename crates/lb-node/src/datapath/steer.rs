@@ -1,6 +1,6 @@
 //! TCP listeners that serve a port without binding it (`BPF_PROG_TYPE_SK_LOOKUP`).
 //!
-//! The link is not pinned: the listeners end with the agent, and so does the program.
+//! The link is not pinned, so the program is detached when the agent and its listeners exit.
 
 use std::{
     fs::File,
@@ -16,35 +16,37 @@ use aya::{
     programs::SkLookup,
 };
 use lb_common::{Frontend, Port, Protocol};
-use lb_model::causes;
+use lb_model::format_error_chain;
 
 use super::{
     Datapath, DatapathError, Result,
-    load::{program, refused},
-    named_map::Named,
+    load::{find_program, load_error},
+    named_map::NamedMap,
 };
 
 const PROGRAM: &str = "naru_steer";
 const NAMESPACE: &str = "/proc/thread-self/ns/net";
 
-/// Opens listeners whose ports other programs can still bind.
+/// Opens TCP listeners that receive a port's connections through an `sk_lookup` program, so that
+/// other processes can still bind the port.
 #[derive(Clone)]
-pub struct Steering(Arc<Mutex<Named<SockHash<MapData, Frontend>>>>);
+pub struct SocketSteering(Arc<Mutex<NamedMap<SockHash<MapData, Frontend>>>>);
 
 impl Datapath {
-    /// Attaches the steering program to this network namespace. Call it once.
-    pub fn attach_steering(&mut self) -> Result<Steering> {
+    /// Attaches the `sk_lookup` program that steers connections to listeners in this network
+    /// namespace. Call it only once.
+    pub fn attach_steering(&mut self) -> Result<SocketSteering> {
         let path = Path::new(NAMESPACE);
-        let namespace = File::open(path).map_err(DatapathError::file(path))?;
-        let steer: &mut SkLookup = program(&mut self.ebpf, PROGRAM)?;
-        steer.load().map_err(refused(PROGRAM))?;
-        steer.attach(&namespace).map_err(refused(PROGRAM))?;
-        let listeners = Named::take(&mut self.ebpf, "LISTENERS")?;
-        Ok(Steering(Arc::new(Mutex::new(listeners))))
+        let namespace = File::open(path).map_err(DatapathError::from_io_error(path))?;
+        let steer: &mut SkLookup = find_program(&mut self.ebpf, PROGRAM)?;
+        steer.load().map_err(load_error(PROGRAM))?;
+        steer.attach(&namespace).map_err(load_error(PROGRAM))?;
+        let listeners = NamedMap::take_from_object(&mut self.ebpf, "LISTENERS")?;
+        Ok(SocketSteering(Arc::new(Mutex::new(listeners))))
     }
 }
 
-impl Steering {
+impl SocketSteering {
     /// Returns a listener that receives the connections to `address` until it is closed, even if
     /// another socket listens there. It is bound to an ephemeral port of the loopback.
     pub fn listen(&self, address: SocketAddr) -> io::Result<TcpListener> {
@@ -59,7 +61,7 @@ impl Steering {
         let key = Frontend::new(address.ip().into(), port, Protocol::Tcp as u8);
         let mut listeners = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let inserted = listeners.map.insert(key, listener.as_raw_fd(), 0);
-        inserted.map_err(|error| io::Error::other(causes(error)))?;
+        inserted.map_err(|error| io::Error::other(format_error_chain(error)))?;
         Ok(listener)
     }
 }

@@ -1,4 +1,4 @@
-//! The sweep of flows that are over, beside the agent's own work.
+//! Garbage collection of the flow tables, which runs on its own thread.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,229 +12,250 @@ use std::{
 
 use aya::maps::{Array, HashMap, MapData};
 use lb_common::{
-    Addr, Backend, BackendId, Direct, Entry, Flow, FlowState, Frontend, Mode, Slot, SlotTable,
-    Tuple, config::MAX_SERVICES, device::LOW_PORTS, hash, reply_filter,
+    Addr, Backend, BackendId, Flow, FlowState, Frontend, FrontendValue, Mode, PodIpConnection,
+    Slot, SlotTable, Tuple, config::MAX_SERVICES, device::MIN_STATELESS_PORT, hash, reply_filter,
 };
 
 use super::{
-    Datapath, GoneFlows, Result, Unrecorded,
-    drain_window::slots,
-    flow_maps::{Records, Stuck},
+    Datapath, DrainedSlots, RemovedBackendPolicy, Result,
+    drain_window::slot_range,
+    flow_maps::{FlowTables, LockedEntry},
     host_flows::HostFlows,
     maps_dir,
-    mmap_array::Words,
-    named_map::Named,
-    read::now,
+    mmap_array::MmapArray,
+    named_map::NamedMap,
+    read::current_tick,
 };
 
-/// Longer than any run of a program takes.
-const UNDER_WAY: Duration = Duration::from_millis(20);
+/// Time to wait for running BPF programs to finish. It is longer than any single run.
+const PROGRAM_RUN_GRACE_PERIOD: Duration = Duration::from_millis(20);
 
-/// What a sweep removed, and what it found.
+/// The result of one garbage collection pass over the flow tables.
 #[derive(Debug, Default)]
-pub struct Swept {
-    /// Flows that were silent for too long, or whose backend is gone.
-    pub flows: usize,
-    /// Records of flows that go the same way without.
-    pub needless: usize,
-    /// What led from replies to flows that are no more.
-    pub replies: usize,
-    /// Slots whose flows need not be looked up any more.
-    pub unrecorded: Unrecorded,
+pub struct SweepResult {
+    /// Number of flows removed because they had expired or their backend was removed.
+    pub expired_flows: usize,
+    /// Number of flow entries removed because stateless forwarding gives the same result.
+    pub redundant_flows: usize,
+    /// Number of reply entries removed because their flow no longer exists.
+    pub orphaned_replies: usize,
+    /// The slots that no longer have flow entries for earlier backends and can become stateless.
+    pub drained_slots: DrainedSlots,
 }
 
-/// Sweeps the flow tables through handles of its own, so that it may run on another
-/// thread: a table of millions takes a second to walk.
+/// Garbage collector for the flow tables. It has its own map handles so that it can run on another
+/// thread, because walking millions of entries takes about a second.
 pub struct Sweeper {
-    records: Arc<Records>,
-    /// Cells that somebody had in hand at the last sweep.
-    stuck: BTreeSet<Stuck>,
-    direct: Named<HashMap<MapData, Tuple, Direct>>,
+    flow_tables: Arc<FlowTables>,
+    /// The table entries that were locked at the previous sweep.
+    previously_locked: BTreeSet<LockedEntry>,
+    pod_ip_connections: NamedMap<HashMap<MapData, Tuple, PodIpConnection>>,
     host_flows: HostFlows,
-    exceptions: Words,
-    round: Words,
-    frontends: Named<HashMap<MapData, Frontend, Entry>>,
-    backends: Named<Array<MapData, Backend>>,
-    formers: Named<HashMap<MapData, Addr, Addr>>,
-    services: Words,
-    slots: Words,
-    gone_flows: GoneFlows,
+    reply_filter: MmapArray,
+    reply_filter_epoch: MmapArray,
+    frontends: NamedMap<HashMap<MapData, Frontend, FrontendValue>>,
+    backends: NamedMap<Array<MapData, Backend>>,
+    previous_owners: NamedMap<HashMap<MapData, Addr, Addr>>,
+    services: MmapArray,
+    slots: MmapArray,
+    removed_backend_policy: RemovedBackendPolicy,
     seed: u64,
-    serial: Arc<AtomicU64>,
+    slot_revision: Arc<AtomicU64>,
 }
 
 impl Datapath {
-    /// A sweeper of this datapath's tables.
-    pub fn sweeper(&self) -> Result<Sweeper> {
+    /// Creates a garbage collector for this datapath's flow tables.
+    pub fn create_sweeper(&self) -> Result<Sweeper> {
         let dir = &maps_dir(&self.options.pin_dir);
         Ok(Sweeper {
-            records: self.records.clone(),
-            stuck: BTreeSet::new(),
-            direct: Named::open(dir, "DIRECT")?,
+            flow_tables: self.flow_tables.clone(),
+            previously_locked: BTreeSet::new(),
+            pod_ip_connections: NamedMap::open_pinned(dir, "DIRECT")?,
             host_flows: HostFlows::open(dir)?,
-            exceptions: Words::open(dir, "EXCEPTIONS")?,
-            round: Words::open(dir, "ROUND")?,
-            frontends: Named::open(dir, "FRONTENDS")?,
-            backends: Named::open(dir, "BACKENDS")?,
-            formers: Named::open(dir, "FORMERS")?,
-            services: Words::open(dir, "SERVICES")?,
-            slots: Words::open(dir, "SLOTS")?,
-            gone_flows: self.options.gone_flows,
+            reply_filter: MmapArray::open_pinned(dir, "EXCEPTIONS")?,
+            reply_filter_epoch: MmapArray::open_pinned(dir, "ROUND")?,
+            frontends: NamedMap::open_pinned(dir, "FRONTENDS")?,
+            backends: NamedMap::open_pinned(dir, "BACKENDS")?,
+            previous_owners: NamedMap::open_pinned(dir, "FORMERS")?,
+            services: MmapArray::open_pinned(dir, "SERVICES")?,
+            slots: MmapArray::open_pinned(dir, "SLOTS")?,
+            removed_backend_policy: self.options.removed_backend_policy,
             seed: self.options.seed,
-            serial: self.live.generations.serial(),
+            slot_revision: self.live.drain_timers.slot_revision(),
         })
     }
 }
 
 impl Sweeper {
-    /// Removes flows that are over, records that say nothing, and the reply records of flows
-    /// that are no more.
-    pub fn sweep(&mut self) -> Result<Swept> {
-        let now = now()?;
-        let mut swept = Swept::default();
-        swept.unrecorded.serial = self.serial.load(Ordering::Acquire);
-        let entries = self.entries();
-        let mut looked_up = self.looked_up(&entries);
-        for record in self.records.iter() {
-            let (tuple, flow) = (&record.tuple, &record.flow);
-            if self.is_over(tuple, flow, now) {
-                swept.flows += usize::from(self.records.remove(&record));
+    /// Runs one garbage collection pass. It removes expired flows, redundant flow entries, orphaned
+    /// reply entries and expired host and pod IP connections, and then rebuilds the reply filter.
+    pub fn sweep(&mut self) -> Result<SweepResult> {
+        let now = current_tick()?;
+        let mut result = SweepResult::default();
+        result.drained_slots.slot_revision = self.slot_revision.load(Ordering::Acquire);
+        let frontends = self.read_frontends();
+        let mut drained_candidates = self.slots_with_stale_entries(&frontends);
+        for stored in self.flow_tables.iter() {
+            let (tuple, flow) = (&stored.tuple, &stored.flow);
+            if self.is_expired_or_without_backend(tuple, flow, now) {
+                result.expired_flows += usize::from(self.flow_tables.remove(&stored));
                 continue;
             }
-            let Some((entry, index)) = self.place(&entries, tuple) else {
+            let Some((entry, index)) = self.find_frontend_and_slot(&frontends, tuple) else {
                 continue;
             };
-            let slot = self.slot(index);
+            let slot = self.read_slot(index);
             if slot.current() != flow.backend {
-                looked_up.remove(&index);
-            } else if !slot.records()
-                && self.is_needless(entry, tuple, flow)
-                // Where the slot has changed since, the record says where the flow began.
-                && self.serial.load(Ordering::Acquire) == swept.unrecorded.serial
+                drained_candidates.remove(&index);
+            } else if !slot.creates_flow_entries()
+                && self.is_flow_entry_redundant(entry, tuple, flow)
+                // If a slot has changed during the sweep, the entry may be needed to keep the flow
+                // on its backend.
+                && self.slot_revision.load(Ordering::Acquire) == result.drained_slots.slot_revision
             {
-                swept.needless += usize::from(self.records.remove(&record));
+                result.redundant_flows += usize::from(self.flow_tables.remove(&stored));
             }
         }
-        let slots = looked_up.into_iter();
-        swept.unrecorded.slots = slots.map(|index| (index, self.slot(index))).collect();
-        swept.replies = self.records.remove_stray();
-        self.records.free_stuck(&mut self.stuck);
-        self.forget_direct(now)?;
+        let slots = drained_candidates.into_iter();
+        result.drained_slots.slots = slots.map(|index| (index, self.read_slot(index))).collect();
+        result.orphaned_replies = self.flow_tables.remove_orphaned_replies();
+        self.flow_tables
+            .free_abandoned_locks(&mut self.previously_locked);
+        self.remove_expired_pod_ip_connections(now)?;
         self.host_flows
-            .sweep(now, |frontend| entries.contains_key(frontend))?;
-        self.clear_exceptions();
-        Ok(swept)
+            .remove_expired(now, |frontend| frontends.contains_key(frontend))?;
+        self.rebuild_reply_filter();
+        Ok(result)
     }
 
-    /// Removes connections that came by no frontend and are over: there are some for every health
-    /// check from elsewhere.
-    fn forget_direct(&mut self, now: u32) -> Result<()> {
-        let entries = self.direct.map.iter().filter_map(Result::ok);
-        let over = entries.filter(|(_, it)| it.is_expired(now));
-        let over: Vec<Tuple> = over.map(|(reply, _)| reply).collect();
-        for reply in over {
-            // A packet may have begun it anew since it was read.
-            let again = self.direct.map.get(&reply, 0);
-            if again.is_ok_and(|it| it.is_expired(now)) {
-                self.direct.remove(&reply)?;
+    /// Removes expired connections to backends' own IP addresses. They accumulate, because every
+    /// health check from another machine creates one.
+    fn remove_expired_pod_ip_connections(&mut self, now: u32) -> Result<()> {
+        let entries = self.pod_ip_connections.map.iter().filter_map(Result::ok);
+        let expired = entries.filter(|(_, connection)| connection.is_expired(now));
+        let expired: Vec<Tuple> = expired.map(|(reply, _)| reply).collect();
+        for reply in expired {
+            // Check again, because a packet may have reopened the connection since it was read.
+            let current = self.pod_ip_connections.map.get(&reply, 0);
+            if current.is_ok_and(|connection| connection.is_expired(now)) {
+                self.pod_ip_connections.remove(&reply)?;
             }
         }
         Ok(())
     }
 
-    /// Says of replies that nothing needs to be looked up, where there is nothing any more; and that
-    /// something does, where a program was held up between saying so and storing the record.
-    fn clear_exceptions(&self) {
-        let round = reply_filter::next(self.round.get(0) as u8);
-        self.round.set(0, round.into());
-        // What was noted in the round before is stored by then.
-        sleep(UNDER_WAY);
+    /// Starts a new epoch of the reply filter and clears the bytes that no entry needs. Also sets
+    /// the bytes that are needed but clear, which happens if a BPF program stalled between setting
+    /// the byte and storing the entry.
+    fn rebuild_reply_filter(&self) {
+        let epoch = reply_filter::next_epoch(self.reply_filter_epoch.get(0) as u8);
+        self.reply_filter_epoch.set(0, epoch.into());
+        // Wait until the entries that were marked in the previous epoch have been stored.
+        sleep(PROGRAM_RUN_GRACE_PERIOD);
         let mut needed = vec![false; reply_filter::LEN];
-        let direct = self.direct.map.keys().filter_map(Result::ok);
-        let records = self.records.iter().flat_map(|record| {
-            let moved = record.has_another_port().then_some(record.tuple);
-            [record.reply, moved].into_iter().flatten()
+        let pod_ip_replies = self.pod_ip_connections.map.keys().filter_map(Result::ok);
+        let flow_replies = self.flow_tables.iter().flat_map(|stored| {
+            let remapped = stored.has_remapped_client_port().then_some(stored.tuple);
+            [stored.reply_tuple, remapped].into_iter().flatten()
         });
-        for reply in records.chain(direct) {
-            needed[reply_filter::place(hash::tuple_hash(&reply, self.seed))] = true;
+        for reply in flow_replies.chain(pod_ip_replies) {
+            needed[reply_filter::byte_index(hash::tuple_hash(&reply, self.seed))] = true;
         }
         for (index, needed) in needed.chunks(size_of::<u64>()).enumerate() {
-            let old = self.exceptions.get(index);
+            let old = self.reply_filter.get(index);
             let mut bytes = old.to_ne_bytes();
             for (byte, needed) in bytes.iter_mut().zip(needed) {
                 match (needed, *byte) {
-                    (true, 0) => *byte = reply_filter::noted(round),
-                    (false, noted) if noted != reply_filter::noted(round) => *byte = 0,
+                    (true, 0) => *byte = reply_filter::epoch_stamp(epoch),
+                    (false, stamp) if stamp != reply_filter::epoch_stamp(epoch) => *byte = 0,
                     _ => {}
                 }
             }
-            // What has been noted since stays.
+            // The swap fails if a BPF program has set a byte meanwhile, which preserves that byte.
             let _ = self
-                .exceptions
-                .exchange(index, old, u64::from_ne_bytes(bytes));
+                .reply_filter
+                .compare_and_swap(index, old, u64::from_ne_bytes(bytes));
         }
     }
 
-    fn is_over(&self, tuple: &Tuple, flow: &Flow, now: u32) -> bool {
-        if flow.backend == BackendId::FORMER {
-            return flow.is_expired(now) || self.formers.map.get(&tuple.dst, 0).is_err();
+    fn is_expired_or_without_backend(&self, tuple: &Tuple, flow: &Flow, now: u32) -> bool {
+        if flow.backend == BackendId::PREVIOUS_OWNER {
+            return flow.is_expired(now) || self.previous_owners.map.get(&tuple.dst, 0).is_err();
         }
-        if flow.backend == BackendId::DIRECT {
+        if flow.backend == BackendId::POD_IP {
             return flow.is_expired(now);
         }
         let backend = self.backends.get(flow.backend.index());
-        let kept = |backend: Backend| self.gone_flows.keep(tuple, flow, &backend);
-        flow.is_expired(now) || !backend.is_ok_and(kept)
+        let keeps_forwarding = |backend: Backend| {
+            self.removed_backend_policy
+                .keeps_forwarding(tuple, flow, &backend)
+        };
+        flow.is_expired(now) || !backend.is_ok_and(keeps_forwarding)
     }
 
-    /// Whether a flow to its slot's own backend goes the same way without a record.
-    fn is_needless(&self, entry: Entry, client: &Tuple, flow: &Flow) -> bool {
+    /// Returns whether a flow that uses its slot's current backend would be forwarded the same way
+    /// without its flow entry.
+    fn is_flow_entry_redundant(&self, entry: FrontendValue, client: &Tuple, flow: &Flow) -> bool {
         let Ok(backend) = self.backends.get(flow.backend.index()) else {
             return false;
         };
-        let alone = match backend.mode() {
+        let can_be_stateless = match backend.mode() {
             Mode::Local => {
-                let low = client.src_port.get() < LOW_PORTS;
-                backend.restored != 0 && !entry.is_recorded() && !low
+                let is_low_port = client.src_port.get() < MIN_STATELESS_PORT;
+                backend.stateless_rev_nat != 0 && !entry.needs_flow_entries() && !is_low_port
             }
             Mode::Dsr => true,
             Mode::Nat => false,
         };
-        alone && !flow.state.has(FlowState::NAT)
+        can_be_stateless && !flow.state.contains(FlowState::NAT)
     }
 
-    fn entries(&self) -> BTreeMap<Frontend, Entry> {
+    fn read_frontends(&self) -> BTreeMap<Frontend, FrontendValue> {
         self.frontends.map.iter().filter_map(Result::ok).collect()
     }
 
-    fn slot(&self, index: u32) -> Slot {
+    fn read_slot(&self, index: u32) -> Slot {
         Slot(self.slots.get(index as usize))
     }
 
-    /// The table that flows of a service are looked for in: none where they take turns.
-    fn table(&self, service: u32) -> Option<SlotTable> {
+    /// Returns the service's slot table if a flow's slot follows from its 5-tuple hash. Returns
+    /// `None` for empty tables, round robin and session affinity.
+    fn hashed_slot_table(&self, service: u32) -> Option<SlotTable> {
         let table = SlotTable(self.services.get(service as usize));
-        let computes = table.hashes() && !table.is_affine();
-        Some(table).filter(|table| computes && !table.is_empty())
+        let is_tuple_hashed = table.is_hash_based() && !table.has_affinity();
+        Some(table).filter(|table| is_tuple_hashed && !table.is_empty())
     }
 
-    /// All slots that are looked up.
-    fn looked_up(&self, entries: &BTreeMap<Frontend, Entry>) -> BTreeSet<u32> {
-        let services: BTreeSet<u32> = entries.values().map(|entry| entry.service()).collect();
-        let services = services.into_iter().filter(|it| *it < MAX_SERVICES as u32);
-        let tables = services.filter_map(|service| self.table(service));
-        let slots = tables.flat_map(|table| slots(&table));
+    /// Returns the indices of all slots that are flagged as possibly having stale flow entries.
+    fn slots_with_stale_entries(
+        &self,
+        frontends: &BTreeMap<Frontend, FrontendValue>,
+    ) -> BTreeSet<u32> {
+        let services: BTreeSet<u32> = frontends.values().map(|entry| entry.service()).collect();
+        let services = services
+            .into_iter()
+            .filter(|service| *service < MAX_SERVICES as u32);
+        let tables = services.filter_map(|service| self.hashed_slot_table(service));
+        let slots = tables.flat_map(|table| slot_range(&table));
         slots
-            .filter(|index| self.slot(*index).is_looked_up())
+            .filter(|index| self.read_slot(*index).has_stale_entries())
             .collect()
     }
 
-    /// The way that a flow came by, and its slot.
-    fn place(&self, entries: &BTreeMap<Frontend, Entry>, tuple: &Tuple) -> Option<(Entry, u32)> {
+    /// Returns the value of the frontend that a flow is addressed to, and the index of the flow's
+    /// slot in the `SLOTS` map.
+    fn find_frontend_and_slot(
+        &self,
+        frontends: &BTreeMap<Frontend, FrontendValue>,
+        tuple: &Tuple,
+    ) -> Option<(FrontendValue, u32)> {
         let frontend = Frontend::new(tuple.dst, tuple.dst_port, tuple.protocol);
-        let entry = *entries.get(&frontend)?;
-        let table = self.table(entry.service())?;
+        let entry = *frontends.get(&frontend)?;
+        let table = self.hashed_slot_table(entry.service())?;
         let hash = hash::tuple_hash(tuple, self.seed);
-        Some((entry, table.offset() + hash::reduce(hash, table.len())))
+        Some((
+            entry,
+            table.offset() + hash::reduce_to_range(hash, table.len()),
+        ))
     }
 }

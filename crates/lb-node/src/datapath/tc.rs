@@ -1,4 +1,4 @@
-//! The classifiers on an interface: TCX links, or on older kernels filters of the
+//! Attaches the TC programs to an interface, as TCX links or, on older kernels, as filters of the
 //! `clsact` qdisc.
 
 use std::path::{Path, PathBuf};
@@ -8,45 +8,45 @@ use aya::programs::{
     links::FdLink,
     tc::{SchedClassifierLink, TcAttachOptions, TcAttachType},
 };
-use lb_model::causes;
+use lb_model::format_error_chain;
 use serde::{Deserialize, Serialize};
 
 use super::{
     Datapath, DatapathError, Result,
-    clsact::{self, FILTER},
-    load::{TC_EGRESS, TC_EGRESS_IP, TC_INGRESS, TC_INGRESS_IP, program, refused},
-    pins::{device_is_gone, pinned, remove},
+    clsact::{self, FILTER_PIN_SUFFIX},
+    load::{TC_EGRESS, TC_EGRESS_L3, TC_INGRESS, TC_INGRESS_L3, find_program, load_error},
+    pins::{device_is_gone, open_pinned_link, remove_pin},
     preflight::kernel_version,
     unpin,
 };
 
-/// How TC programs are attached, as the operator asks for it.
+/// The mechanism for attaching TC programs that the operator requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum TcMode {
-    /// TCX if the kernel has it, otherwise filters.
+    /// Use TCX if the kernel supports it, otherwise clsact filters.
     #[default]
     Auto,
-    /// TCX links, for kernel 6.6 and newer.
+    /// Use TCX links. Requires Linux 6.6 or newer.
     Tcx,
-    /// Filters of the clsact qdisc.
+    /// Use filters of the clsact qdisc.
     Clsact,
 }
 
-/// How TC programs are attached to an interface.
+/// The mechanism by which TC programs are actually attached to an interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum TcKind {
-    /// By TCX links.
+    /// The programs are attached with TCX links.
     Tcx,
-    /// As filters of the clsact qdisc.
+    /// The programs are attached as filters of the clsact qdisc.
     Clsact,
 }
 
 // === impl TcMode ===
 
 impl TcMode {
-    /// What to do on this kernel.
-    pub(super) fn kind(self) -> TcKind {
+    /// Resolves the requested mode to the mechanism to use on the running kernel.
+    pub(super) fn resolve_for_kernel(self) -> TcKind {
         match self {
             Self::Tcx => TcKind::Tcx,
             Self::Clsact => TcKind::Clsact,
@@ -57,48 +57,49 @@ impl TcMode {
 }
 
 impl Datapath {
-    /// Attaches both classifiers, the reverse path first, in the place of those of an
-    /// earlier agent; those for packets without a link header where it is one of `ip`.
+    /// Attaches the TC egress program and then the TC ingress program, replacing those of a
+    /// previous agent. If `is_l3` is set, uses the variants for interfaces without link-layer
+    /// headers.
     pub(super) fn attach_classifiers(
         &mut self,
         interface: &str,
         ifindex: u32,
-        ip: bool,
+        is_l3: bool,
     ) -> Result<TcKind> {
-        let kind = self.options.tc.kind();
-        for (name, bare, direction) in [
-            (TC_EGRESS, TC_EGRESS_IP, TcAttachType::Egress),
-            (TC_INGRESS, TC_INGRESS_IP, TcAttachType::Ingress),
+        let kind = self.options.tc.resolve_for_kernel();
+        for (name, l3_name, direction) in [
+            (TC_EGRESS, TC_EGRESS_L3, TcAttachType::Egress),
+            (TC_INGRESS, TC_INGRESS_L3, TcAttachType::Ingress),
         ] {
             let failed = |reason: String| DatapathError::Attach {
                 interface: interface.to_owned(),
                 program: name,
                 reason,
             };
-            let pin = self.tc_pin(name, ifindex, kind);
-            let other = self.tc_pin(name, ifindex, kind.other());
-            let wanted = if ip { bare } else { name };
-            let classifier: &mut SchedClassifier = program(&mut self.ebpf, wanted)?;
+            let pin = self.tc_pin_path(name, ifindex, kind);
+            let other_kind_pin = self.tc_pin_path(name, ifindex, kind.other_kind());
+            let program_name = if is_l3 { l3_name } else { name };
+            let classifier: &mut SchedClassifier = find_program(&mut self.ebpf, program_name)?;
             if classifier.fd().is_err() {
-                classifier.load().map_err(refused(wanted))?;
+                classifier.load().map_err(load_error(program_name))?;
             }
             match kind {
-                TcKind::Tcx => link(classifier, interface, direction, &pin),
-                TcKind::Clsact => clsact::filter(classifier, interface, direction, &pin),
+                TcKind::Tcx => attach_tcx_link(classifier, interface, direction, &pin),
+                TcKind::Clsact => clsact::attach_filter(classifier, interface, direction, &pin),
             }
             .map_err(failed)?;
-            // Only now, so that there is no moment without either. What both meet is
-            // changed once: a packet that was rewritten is no service's any more.
-            unpin::link(&other)?;
+            // Remove the other kind of attachment only now, so that there is no gap. A packet that
+            // passes both is rewritten once, because it no longer matches a service afterwards.
+            unpin::detach_and_remove(&other_kind_pin)?;
         }
         Ok(kind)
     }
 
-    /// Where the link or the filter of a classifier is pinned.
-    pub(super) fn tc_pin(&self, name: &str, ifindex: u32, kind: TcKind) -> PathBuf {
+    /// Returns the pin path of a TC program's TCX link or clsact filter.
+    pub(super) fn tc_pin_path(&self, name: &str, ifindex: u32, kind: TcKind) -> PathBuf {
         match kind {
-            TcKind::Tcx => self.pin(name, ifindex),
-            TcKind::Clsact => self.pin(&format!("{name}{FILTER}"), ifindex),
+            TcKind::Tcx => self.link_pin_path(name, ifindex),
+            TcKind::Clsact => self.link_pin_path(&format!("{name}{FILTER_PIN_SUFFIX}"), ifindex),
         }
     }
 }
@@ -106,7 +107,7 @@ impl Datapath {
 // === impl TcKind ===
 
 impl TcKind {
-    /// As the CLI prints it.
+    /// Returns the name that the CLI prints: `tcx` or `clsact`.
     pub fn name(self) -> &'static str {
         match self {
             Self::Tcx => "tcx",
@@ -114,7 +115,7 @@ impl TcKind {
         }
     }
 
-    fn other(self) -> Self {
+    fn other_kind(self) -> Self {
         match self {
             Self::Tcx => Self::Clsact,
             Self::Clsact => Self::Tcx,
@@ -122,30 +123,32 @@ impl TcKind {
     }
 }
 
-/// Attaches by a TCX link pinned at `pin`, or puts the program under the one there.
-pub(super) fn link(
+/// Attaches `classifier` with a TCX link pinned at `pin`. If a link is already pinned there,
+/// replaces its program instead.
+pub(super) fn attach_tcx_link(
     classifier: &mut SchedClassifier,
     interface: &str,
     direction: TcAttachType,
     pin: &Path,
 ) -> Result<(), String> {
-    if let Some(old) = pinned(pin).map_err(causes)? {
-        let link = SchedClassifierLink::try_from(FdLink::from(old)).map_err(causes)?;
+    if let Some(old) = open_pinned_link(pin).map_err(format_error_chain)? {
+        let link = SchedClassifierLink::try_from(FdLink::from(old)).map_err(format_error_chain)?;
         match classifier.attach_to_link(link) {
-            // The pin stays; the link's handle closes with the program.
+            // The pin stays in place. The link's file descriptor is closed together with the
+            // program.
             Ok(_) => return Ok(()),
-            Err(error) if device_is_gone(&error) => remove(pin)?,
-            Err(error) => return Err(causes(&error)),
+            Err(error) if device_is_gone(&error) => remove_pin(pin)?,
+            Err(error) => return Err(format_error_chain(&error)),
         }
     }
     let options = TcAttachOptions::TcxOrder(Default::default());
     let id = classifier
         .attach_with_options(interface, direction, options)
-        .map_err(causes)?;
-    let link = classifier.take_link(id).map_err(causes)?;
+        .map_err(format_error_chain)?;
+    let link = classifier.take_link(id).map_err(format_error_chain)?;
     FdLink::try_from(link)
-        .map_err(causes)?
+        .map_err(format_error_chain)?
         .pin(pin)
-        .map_err(causes)?;
+        .map_err(format_error_chain)?;
     Ok(())
 }

@@ -1,9 +1,8 @@
-//! Taking pinned links away at once.
+//! Detaches pinned links immediately, using raw `bpf(2)` calls that aya does not offer.
 //!
-//! The kernel detaches a link some time after its last pin was removed: until then
-//! packets still meet the program, and its place is taken for another. aya has no call
-//! for detaching a link by force (kernel 5.9), so it is made here. Neither has it one that lists a
-//! cgroup's socket programs.
+//! The kernel detaches a link only some time after its last pin is removed. Until then, packets
+//! still run through the program and the hook stays occupied. `BPF_LINK_DETACH` (Linux 5.9) avoids
+//! that delay. This module also lists a cgroup's socket programs with `BPF_PROG_QUERY`.
 #![allow(unsafe_code, reason = "system calls")]
 
 use std::{
@@ -20,71 +19,73 @@ use nix::libc;
 
 use super::{DatapathError, Result, clsact};
 
-/// `BPF_OBJ_GET`
+/// The `bpf(2)` command `BPF_OBJ_GET`, which opens a pinned object.
 const OBJ_GET: libc::c_int = 7;
-/// `BPF_LINK_DETACH`
+/// The `bpf(2)` command `BPF_LINK_DETACH`, which detaches a link immediately.
 const LINK_DETACH: libc::c_int = 34;
 
-/// `BPF_PROG_QUERY`
+/// The `bpf(2)` command `BPF_PROG_QUERY`, which lists attached programs.
 const PROG_QUERY: libc::c_int = 16;
-/// `BPF_CGROUP_INET4_CONNECT`
+/// The attach type `BPF_CGROUP_INET4_CONNECT`.
 const INET4_CONNECT: u32 = 10;
 
-/// The part of `union bpf_attr` for [`PROG_QUERY`]. Newer kernels write fields behind `prog_cnt`.
+/// The part of `union bpf_attr` for [`PROG_QUERY`]. Newer kernels also write the fields after
+/// `prog_cnt`.
 #[repr(C)]
 #[derive(Default)]
-struct Query {
+struct ProgQueryAttr {
     target_fd: u32,
     attach_type: u32,
     query_flags: u32,
     attach_flags: u32,
     prog_ids: u64,
     prog_cnt: u32,
-    rest: [u32; 9],
+    reserved: [u32; 9],
 }
 
 /// The fields of `union bpf_attr` that [`OBJ_GET`] reads.
 #[repr(C)]
-struct Get {
+struct ObjGetAttr {
     pathname: u64,
     bpf_fd: u32,
     file_flags: u32,
 }
 
-/// Detaches the link pinned at `pin` and removes the pin, if there is one.
-pub(super) fn link(pin: &Path) -> Result<()> {
+/// Detaches the link pinned at `pin` and removes the pin. Does nothing if the pin does not exist.
+pub(super) fn detach_and_remove(pin: &Path) -> Result<()> {
     if !pin.exists() {
         return Ok(());
     }
-    detach(pin)?;
-    fs::remove_file(pin).map_err(DatapathError::file(pin))
+    detach_pinned(pin)?;
+    fs::remove_file(pin).map_err(DatapathError::from_io_error(pin))
 }
 
-/// Detaches the link pinned at `pin`, or deletes the filter that it stands for; one
-/// whose interface is gone is detached already.
-pub(super) fn detach(pin: &Path) -> Result<()> {
-    if let Some((ifindex, direction)) = clsact::filter_of(pin) {
+/// Detaches the link pinned at `pin`, or deletes the clsact filter that the pin represents. It is
+/// not an error if the interface no longer exists.
+pub(super) fn detach_pinned(pin: &Path) -> Result<()> {
+    if let Some((ifindex, direction)) = clsact::parse_filter_pin(pin) {
         return clsact::delete_filter(ifindex, direction)
-            .map_err(|reason| DatapathError::file(pin)(io::Error::other(reason)));
+            .map_err(|reason| DatapathError::from_io_error(pin)(io::Error::other(reason)));
     }
-    let link = open(pin).map_err(DatapathError::file(pin))?;
+    let link = open_pinned_object(pin).map_err(DatapathError::from_io_error(pin))?;
     let fd = link.as_raw_fd() as u32;
-    // SAFETY: the attribute is the descriptor alone.
-    unsafe { bpf(LINK_DETACH, &fd) }.map_err(DatapathError::file(pin))?;
+    // SAFETY: `BPF_LINK_DETACH` reads only the link's file descriptor from the attribute.
+    unsafe { bpf_syscall(LINK_DETACH, &fd) }.map_err(DatapathError::from_io_error(pin))?;
     Ok(())
 }
 
-/// Returns the ids of the `connect4` programs on a cgroup; with `inherited`, also of its ancestors.
+/// Returns the ids of the `connect4` programs attached to a cgroup. With `inherited`, includes
+/// those attached to its ancestors.
 pub(super) fn query_connect4(cgroup: &fs::File, inherited: bool) -> io::Result<Vec<u32>> {
     let mut ids = vec![0_u32; 256];
-    let mut query = Query {
+    let mut query = ProgQueryAttr {
         target_fd: cgroup.as_raw_fd() as u32,
         attach_type: INET4_CONNECT,
         // BPF_F_QUERY_EFFECTIVE
         query_flags: inherited.into(),
         prog_ids: ids.as_mut_ptr() as u64,
         prog_cnt: ids.len() as u32,
-        ..Query::default()
+        ..ProgQueryAttr::default()
     };
     // SAFETY: the kernel writes into `query`, and at most `prog_cnt` ids into `ids`.
     let result = unsafe {
@@ -92,7 +93,7 @@ pub(super) fn query_connect4(cgroup: &fs::File, inherited: bool) -> io::Result<V
             libc::SYS_bpf,
             PROG_QUERY,
             &raw mut query,
-            size_of::<Query>(),
+            size_of::<ProgQueryAttr>(),
         )
     };
     if result < 0 {
@@ -102,21 +103,25 @@ pub(super) fn query_connect4(cgroup: &fs::File, inherited: bool) -> io::Result<V
     Ok(ids)
 }
 
-fn open(pin: &Path) -> io::Result<OwnedFd> {
+fn open_pinned_object(pin: &Path) -> io::Result<OwnedFd> {
     let path = CString::new(pin.as_os_str().as_bytes())?;
-    let get = Get {
+    let attr = ObjGetAttr {
         pathname: path.as_ptr() as u64,
         bpf_fd: 0,
         file_flags: 0,
     };
-    // SAFETY: the path is alive; the answer is a descriptor that nobody else owns.
-    unsafe { Ok(OwnedFd::from_raw_fd(bpf(OBJ_GET, &get)?)) }
+    // SAFETY: `path` outlives the call, and the call returns a new file descriptor that nothing
+    // else owns.
+    unsafe { Ok(OwnedFd::from_raw_fd(bpf_syscall(OBJ_GET, &attr)?)) }
 }
 
+/// Calls `bpf(2)` with `command` and `attr`, and returns its non-negative result.
+///
 /// # Safety
-/// `attr` must be what the command reads, with valid pointers in it.
-unsafe fn bpf<T>(command: libc::c_int, attr: &T) -> io::Result<libc::c_int> {
-    // SAFETY: by the caller.
+///
+/// `attr` must have the layout that `command` expects, and all pointers in it must be valid.
+unsafe fn bpf_syscall<T>(command: libc::c_int, attr: &T) -> io::Result<libc::c_int> {
+    // SAFETY: the caller guarantees that `attr` is valid for `command`.
     let result = unsafe { libc::syscall(libc::SYS_bpf, command, &raw const *attr, size_of::<T>()) };
     if result < 0 {
         return Err(io::Error::last_os_error());

@@ -1,4 +1,4 @@
-//! DHCP's messages (RFC 2131, RFC 2132), as far as a client needs them that wants only an address.
+//! DHCP messages (RFC 2131, RFC 2132), limited to what a client needs to lease an address.
 
 use std::net::Ipv4Addr;
 
@@ -14,103 +14,106 @@ const PAD: u8 = 0;
 const HOST_NAME: u8 = 12;
 const REQUESTED_ADDRESS: u8 = 50;
 const LEASE_TIME: u8 = 51;
-const TYPE: u8 = 53;
-const SERVER: u8 = 54;
-const PARAMETERS: u8 = 55;
+const MESSAGE_TYPE: u8 = 53;
+const SERVER_ID: u8 = 54;
+const PARAMETER_REQUEST_LIST: u8 = 55;
 const RENEWAL_TIME: u8 = 58;
 const CLIENT_ID: u8 = 61;
 const END: u8 = 255;
 
-/// Bytes before the cookie.
-const FIXED: usize = 236;
-const COOKIE: [u8; 4] = [99, 130, 83, 99];
-/// Relays may drop shorter messages (RFC 1542).
-const SHORTEST: usize = 300;
+/// The length of the fixed BOOTP header, which precedes the magic cookie.
+const FIXED_HEADER_LEN: usize = 236;
+const MAGIC_COOKIE: [u8; 4] = [99, 130, 83, 99];
+/// The minimum message length. Relays may drop shorter messages (RFC 1542).
+const MIN_MESSAGE_LEN: usize = 300;
 
-/// From a client.
+/// A DHCP message from the client to a server.
 #[derive(Clone, Copy)]
 pub(super) struct Request<'a> {
-    pub(super) kind: u8,
-    pub(super) transaction: u32,
-    pub(super) mac: [u8; 6],
-    pub(super) host: &'a str,
+    pub(super) message_type: u8,
+    pub(super) transaction_id: u32,
+    pub(super) client_mac: [u8; 6],
+    pub(super) host_name: &'a str,
     pub(super) address: Option<Ipv4Addr>,
     pub(super) server: Option<Ipv4Addr>,
 }
 
-/// From a server.
+/// A DHCP message from a server to the client.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Reply {
-    pub(super) kind: u8,
+    pub(super) message_type: u8,
     pub(super) address: Ipv4Addr,
     pub(super) server: Option<Ipv4Addr>,
-    /// Seconds until the lease ends, and until it is to be renewed.
-    pub(super) seconds: Option<u32>,
-    pub(super) renewal: Option<u32>,
+    /// The lease time in seconds. `renewal_secs` is the time until the lease should be renewed.
+    pub(super) lease_secs: Option<u32>,
+    pub(super) renewal_secs: Option<u32>,
 }
 
 impl Request<'_> {
-    pub(super) fn bytes(&self) -> Vec<u8> {
-        let asks = matches!(self.kind, DISCOVER | REQUEST);
-        // BOOTREQUEST, Ethernet, 6 bytes of address, no hops.
+    pub(super) fn to_bytes(&self) -> Vec<u8> {
+        let expects_reply = matches!(self.message_type, DISCOVER | REQUEST);
+        // op = BOOTREQUEST, htype = Ethernet, hlen = 6, hops = 0.
         let mut bytes = vec![1, 1, 6, 0];
-        bytes.extend(self.transaction.to_be_bytes());
-        // Replies must be broadcast: no interface has the client's addresses.
-        bytes.extend([0, 0, u8::from(asks) << 7, 0]);
-        let own = self.address.filter(|_| self.kind == RELEASE);
-        bytes.extend(own.unwrap_or(Ipv4Addr::UNSPECIFIED).octets());
+        bytes.extend(self.transaction_id.to_be_bytes());
+        // Set the broadcast flag, because no interface has the client's MAC or IP address.
+        bytes.extend([0, 0, u8::from(expects_reply) << 7, 0]);
+        let ciaddr = self.address.filter(|_| self.message_type == RELEASE);
+        bytes.extend(ciaddr.unwrap_or(Ipv4Addr::UNSPECIFIED).octets());
         bytes.extend([0; 12]);
-        bytes.extend(self.mac);
-        bytes.resize(FIXED, 0);
-        bytes.extend(COOKIE);
+        bytes.extend(self.client_mac);
+        bytes.resize(FIXED_HEADER_LEN, 0);
+        bytes.extend(MAGIC_COOKIE);
         let mut option = |code: u8, value: &[u8]| {
             if let Ok(length @ 1..) = u8::try_from(value.len()) {
                 bytes.extend([code, length].iter().chain(value));
             }
         };
-        option(TYPE, &[self.kind]);
-        option(CLIENT_ID, &[&[1], &self.mac[..]].concat());
-        if let Some(address) = self.address.filter(|_| own.is_none()) {
+        option(MESSAGE_TYPE, &[self.message_type]);
+        option(CLIENT_ID, &[&[1], &self.client_mac[..]].concat());
+        if let Some(address) = self.address.filter(|_| ciaddr.is_none()) {
             option(REQUESTED_ADDRESS, &address.octets());
         }
         if let Some(server) = self.server {
-            option(SERVER, &server.octets());
+            option(SERVER_ID, &server.octets());
         }
-        if asks {
-            option(HOST_NAME, self.host.as_bytes());
-            option(PARAMETERS, &[LEASE_TIME, RENEWAL_TIME]);
+        if expects_reply {
+            option(HOST_NAME, self.host_name.as_bytes());
+            option(PARAMETER_REQUEST_LIST, &[LEASE_TIME, RENEWAL_TIME]);
         }
         bytes.push(END);
-        bytes.resize(bytes.len().max(SHORTEST), PAD);
+        bytes.resize(bytes.len().max(MIN_MESSAGE_LEN), PAD);
         bytes
     }
 
-    /// Reads a reply to this request; none for all else.
-    pub(super) fn reply(&self, bytes: &[u8]) -> Option<Reply> {
-        let (fixed, rest) = bytes.split_first_chunk::<FIXED>()?;
+    /// Parses a reply to this request. Returns `None` for any other message.
+    pub(super) fn parse_reply(&self, bytes: &[u8]) -> Option<Reply> {
+        let (fixed, rest) = bytes.split_first_chunk::<FIXED_HEADER_LEN>()?;
         let word = |bytes: &[u8]| Some(u32::from_be_bytes(bytes.try_into().ok()?));
-        if fixed[0] != 2 || word(&fixed[4..8])? != self.transaction || fixed[28..34] != self.mac {
+        if fixed[0] != 2
+            || word(&fixed[4..8])? != self.transaction_id
+            || fixed[28..34] != self.client_mac
+        {
             return None;
         }
-        let options = rest.strip_prefix(&COOKIE)?;
-        let number = |code| word(option(options, code)?);
+        let options = rest.strip_prefix(&MAGIC_COOKIE)?;
+        let number = |code| word(find_option(options, code)?);
         Some(Reply {
-            kind: *option(options, TYPE)?.first()?,
+            message_type: *find_option(options, MESSAGE_TYPE)?.first()?,
             address: word(&fixed[16..20])?.into(),
-            server: number(SERVER).map(Ipv4Addr::from),
-            seconds: number(LEASE_TIME),
-            renewal: number(RENEWAL_TIME),
+            server: number(SERVER_ID).map(Ipv4Addr::from),
+            lease_secs: number(LEASE_TIME),
+            renewal_secs: number(RENEWAL_TIME),
         })
     }
 }
 
-fn option(mut options: &[u8], wanted: u8) -> Option<&[u8]> {
+fn find_option(mut options: &[u8], wanted_code: u8) -> Option<&[u8]> {
     loop {
         options = match options {
             [PAD, rest @ ..] => rest,
             [] | [_] | [END, ..] => return None,
             [code, length, rest @ ..] => match rest.split_at_checked(usize::from(*length))? {
-                (value, _) if *code == wanted => return Some(value),
+                (value, _) if *code == wanted_code => return Some(value),
                 (_, rest) => rest,
             },
         };
@@ -122,37 +125,45 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reply_counts_for_its_own_request_and_as_far_as_it_is_whole() {
+    fn parse_reply_rejects_foreign_replies_and_ignores_truncated_options() {
         let request = Request {
-            kind: REQUEST,
-            transaction: 7,
-            mac: [2, 0, 0, 0, 0, 1],
-            host: "web",
+            message_type: REQUEST,
+            transaction_id: 7,
+            client_mac: [2, 0, 0, 0, 0, 1],
+            host_name: "web",
             address: None,
             server: None,
         };
-        let mut bytes = request.bytes();
-        assert_eq!(request.reply(&bytes), None, "it is no reply");
+        let mut bytes = request.to_bytes();
+        assert_eq!(
+            request.parse_reply(&bytes),
+            None,
+            "a request is not a reply"
+        );
         bytes[0] = 2;
         bytes[16..20].copy_from_slice(&[10, 0, 0, 9]);
         bytes.truncate(240);
         bytes.extend([0, 53, 1, 5, 0, 0, 51, 4, 0, 0, 1, 0, 255, 58, 4, 0, 0, 0, 1]);
         let expected = Reply {
-            kind: ACK,
+            message_type: ACK,
             address: [10, 0, 0, 9].into(),
             server: None,
-            seconds: Some(256),
-            renewal: None,
+            lease_secs: Some(256),
+            renewal_secs: None,
         };
-        assert_eq!(request.reply(&bytes), Some(expected));
+        assert_eq!(request.parse_reply(&bytes), Some(expected));
         for length in 0..252 {
-            let cut = request.reply(&bytes[..length]);
-            assert_eq!(cut.and_then(|it| it.seconds), None, "{length}");
+            let truncated = request.parse_reply(&bytes[..length]);
+            assert_eq!(
+                truncated.and_then(|reply| reply.lease_secs),
+                None,
+                "{length}"
+            );
         }
-        for at in [7, 33, 239] {
-            let mut other = bytes.clone();
-            other[at] ^= 1;
-            assert_eq!(request.reply(&other), None, "{at}");
+        for offset in [7, 33, 239] {
+            let mut corrupted = bytes.clone();
+            corrupted[offset] ^= 1;
+            assert_eq!(request.parse_reply(&corrupted), None, "{offset}");
         }
     }
 }

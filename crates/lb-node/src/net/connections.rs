@@ -15,7 +15,7 @@ use rtnetlink::{
     sys::{Socket, SocketAddr as NetlinkAddr, protocols::NETLINK_NETFILTER},
 };
 
-use super::sock_destroy::ask;
+use super::sock_destroy::query_sock_diag;
 
 /// The number of conntrack entries in this network namespace. The file is missing without conntrack.
 const CONNTRACK_COUNT: &str = "/proc/sys/net/netfilter/nf_conntrack_count";
@@ -36,21 +36,24 @@ const CTA_PROTO_NUM: u16 = 1;
 const CTA_PROTO_SRC_PORT: u16 = 2;
 const CTA_PROTO_DST_PORT: u16 = 3;
 
-/// A connection of the stack, by the tuples that its two directions have before any NAT.
+/// A connection of the kernel's network stack, identified by the tuple of each direction before any
+/// NAT.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Connection {
-    /// Packets of the side that opened it. For a socket, the local side.
+    /// The tuple of packets from the side that opened the connection. For a socket, this is the
+    /// local side.
     pub original: Tuple,
-    /// Packets of the other side.
+    /// The tuple of packets in the reply direction.
     pub reply: Tuple,
-    /// Whether it is an established TCP or SCTP connection, which may be idle for long.
+    /// Whether this is an established TCP or SCTP connection, which may stay idle for a long time.
     pub established: bool,
 }
 
 /// Calls `visit` for each conntrack entry of this network namespace that has ports.
 ///
 /// # Errors
-/// If the kernel tracks connections but refuses to list them.
+///
+/// Fails if the kernel tracks connections but refuses to dump them.
 pub fn visit_conntrack(mut visit: impl FnMut(Connection)) -> io::Result<()> {
     match fs::read_to_string(CONNTRACK_COUNT) {
         Ok(count) if count.trim() != "0" => {}
@@ -89,11 +92,12 @@ pub fn visit_conntrack(mut visit: impl FnMut(Connection)) -> io::Result<()> {
     }
 }
 
-/// Calls `visit` for each connected TCP and UDP socket of this network namespace. Conntrack knows
-/// them only on a host with stateful firewall rules.
+/// Calls `visit` for each connected TCP and UDP socket of this network namespace. Conntrack tracks
+/// these sockets only on a host with stateful firewall rules.
 ///
 /// # Errors
-/// If the kernel refuses to list them. A kernel without a protocol's sock_diag module lists none.
+///
+/// Fails if the kernel refuses the dump. A protocol whose sock_diag module is missing is skipped.
 pub fn visit_sockets(mut visit: impl FnMut(Connection)) -> io::Result<()> {
     for protocol in [Protocol::Tcp, Protocol::Udp] {
         for (family, socket_id) in [
@@ -107,7 +111,7 @@ pub fn visit_sockets(mut visit: impl FnMut(Connection)) -> io::Result<()> {
                 states: StateFlags::ESTABLISHED | StateFlags::CLOSE_WAIT | StateFlags::FIN_WAIT2,
                 socket_id,
             });
-            let responses = match ask(NLM_F_REQUEST | NLM_F_DUMP, request) {
+            let responses = match query_sock_diag(NLM_F_REQUEST | NLM_F_DUMP, request) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 responses => responses?,
             };
@@ -169,7 +173,7 @@ fn parse_tuple(attributes: &[u8]) -> Option<Tuple> {
     ))
 }
 
-/// Returns the value of the first netlink attribute that is of one of these kinds.
+/// Returns the value of the first netlink attribute whose type is in `kinds`.
 fn find_attribute<'a>(attributes: &'a [u8], kinds: &[u16]) -> Option<&'a [u8]> {
     let mut attributes = NlasIterator::new(attributes).map_while(Result::ok);
     let attribute = attributes.find(|attribute| kinds.contains(&attribute.kind()))?;

@@ -1,8 +1,8 @@
-//! Notices that links, addresses, routes or neighbours changed.
+//! Netlink notifications about changed links, addresses, routes and neighbours.
 //!
-//! Only the type of each message is read: a notice says what to look at again, and
-//! the next [`super::Network::snapshot`] says what is there. So a message that an
-//! older library cannot parse, or one that was lost, never hides a change.
+//! Only the type of each message is parsed. A notification indicates what to query again, and the
+//! next [`super::NetlinkClient::snapshot`] provides the state. A message that is lost, or that the
+//! library cannot parse, therefore never hides a change.
 
 use std::{future::poll_fn, ops::BitOrAssign, time::Duration};
 
@@ -16,11 +16,11 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{NetError, Result};
 
-/// How long notices are gathered after the first one: an interface that comes up
+/// The time for which notifications are batched after the first one. An interface that comes up
 /// causes a dozen messages within a few milliseconds.
-const GATHER: Duration = Duration::from_millis(20);
-/// The kernel's largest netlink datagram.
-const DATAGRAM: usize = 32 * 1024;
+const BATCH_WINDOW: Duration = Duration::from_millis(20);
+/// The size of the largest netlink datagram that the kernel sends.
+const MAX_DATAGRAM_LEN: usize = 32 * 1024;
 
 const GROUPS: [MulticastGroup; 9] = [
     MulticastGroup::Link,
@@ -34,32 +34,32 @@ const GROUPS: [MulticastGroup; 9] = [
     MulticastGroup::Neigh,
 ];
 
-/// Which kinds of things changed.
+/// The kinds of network objects that have changed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Changes {
-    /// Links came, went or changed.
+pub struct NetworkChanges {
+    /// A link was added, removed or changed.
     pub links: bool,
-    /// Addresses, of both families.
+    /// An IPv4 or IPv6 address was added, removed or changed.
     pub addresses: bool,
-    /// Routes, routing rules or the next hops that routes name, of both families.
+    /// A route, routing rule or next-hop object of either family has changed.
     pub routes: bool,
-    /// Neighbours' link addresses, of both families.
+    /// An ARP or NDP neighbour entry has changed.
     pub neighbours: bool,
 }
 
-/// A subscription; the kernel's socket buffer is its queue, so it holds no memory
-/// however many changes nobody reads.
-pub struct Events {
+/// A subscription to rtnetlink notifications. Unread notifications queue in the kernel's socket
+/// buffer, so memory use stays constant.
+pub struct NetlinkEvents {
     socket: TokioSocket,
     buffer: Vec<u8>,
-    /// What was heard but not yet handed out, and when it is to be.
-    pending: Option<(Changes, Instant)>,
+    /// The changes received but not yet returned, and the time at which to return them.
+    pending: Option<(NetworkChanges, Instant)>,
 }
 
-// === impl Changes ===
+// === impl NetworkChanges ===
 
-impl Changes {
-    /// For when notices were lost: anything may have changed.
+impl NetworkChanges {
+    /// Marks everything as changed. Used when notifications were lost.
     pub const ALL: Self = Self {
         links: true,
         addresses: true,
@@ -67,13 +67,13 @@ impl Changes {
         neighbours: true,
     };
 
-    /// Whether there is anything in it that a snapshot shows.
-    pub const fn in_snapshot(self) -> bool {
+    /// Whether links, addresses or routes have changed, so that a new snapshot is needed.
+    pub const fn affects_snapshot(self) -> bool {
         self.links || self.addresses || self.routes
     }
 
-    /// By the type of a message, rtnetlink(7).
-    fn of_message(kind: u16) -> Self {
+    /// Returns the change that an rtnetlink(7) message type indicates.
+    fn from_message_type(kind: u16) -> Self {
         let mut changes = Self::default();
         match kind {
             16 | 17 => changes.links = true,
@@ -87,14 +87,14 @@ impl Changes {
         changes
     }
 
-    fn of_datagram(mut datagram: &[u8]) -> Self {
+    fn from_datagram(mut datagram: &[u8]) -> Self {
         let mut changes = Self::default();
         while !datagram.is_empty() {
             let Ok(message) = NetlinkBuffer::new_checked(datagram) else {
-                // Cut off: something was said that we did not get.
+                // The datagram is truncated, so any notification may have been lost.
                 return Self::ALL;
             };
-            changes |= Self::of_message(message.message_type());
+            changes |= Self::from_message_type(message.message_type());
             // Messages are padded to four bytes, netlink(7).
             let length = (message.length() as usize).next_multiple_of(4);
             datagram = datagram.get(length..).unwrap_or_default();
@@ -102,12 +102,12 @@ impl Changes {
         changes
     }
 
-    fn any(self) -> bool {
-        self.in_snapshot() || self.neighbours
+    fn has_any_change(self) -> bool {
+        self.affects_snapshot() || self.neighbours
     }
 }
 
-impl BitOrAssign for Changes {
+impl BitOrAssign for NetworkChanges {
     fn bitor_assign(&mut self, other: Self) {
         self.links |= other.links;
         self.addresses |= other.addresses;
@@ -116,9 +116,9 @@ impl BitOrAssign for Changes {
     }
 }
 
-// === impl Events ===
+// === impl NetlinkEvents ===
 
-impl Events {
+impl NetlinkEvents {
     pub(super) fn open() -> Result<Self> {
         let groups = GROUPS
             .iter()
@@ -130,44 +130,47 @@ impl Events {
             .map_err(NetError::Socket)?;
         Ok(Self {
             socket,
-            buffer: Vec::with_capacity(DATAGRAM),
+            buffer: Vec::with_capacity(MAX_DATAGRAM_LEN),
             pending: None,
         })
     }
 
-    /// Waits until something has changed, and says what, at most about 20 ms late.
-    /// Cancel safe: nothing that was heard is lost when the future is dropped.
+    /// Waits for the next batch of changes, which is returned about 20 ms after its first
+    /// notification. Cancel safe: dropping the future loses no notification.
     ///
     /// # Errors
-    /// Where the socket fails; open another then.
-    pub async fn next(&mut self) -> Result<Changes> {
+    ///
+    /// Fails if the socket fails. The caller should then subscribe again.
+    pub async fn next(&mut self) -> Result<NetworkChanges> {
         loop {
-            let heard = match self.pending {
-                None => self.read().await?,
-                Some((changes, due)) => match timeout_at(due, self.read()).await {
-                    Ok(heard) => heard?,
+            let received = match self.pending {
+                None => self.receive_datagram().await?,
+                Some((changes, due)) => match timeout_at(due, self.receive_datagram()).await {
+                    Ok(received) => received?,
                     Err(_elapsed) => {
                         self.pending = None;
                         return Ok(changes);
                     }
                 },
             };
-            if !heard.any() {
+            if !received.has_any_change() {
                 continue;
             }
             let (changes, _) = self
                 .pending
-                .get_or_insert((Changes::default(), Instant::now() + GATHER));
-            *changes |= heard;
+                .get_or_insert((NetworkChanges::default(), Instant::now() + BATCH_WINDOW));
+            *changes |= received;
         }
     }
 
-    async fn read(&mut self) -> Result<Changes> {
+    async fn receive_datagram(&mut self) -> Result<NetworkChanges> {
         self.buffer.clear();
         match poll_fn(|cx| self.socket.poll_recv(cx, &mut self.buffer)).await {
-            Ok(()) => Ok(Changes::of_datagram(&self.buffer)),
-            // Some were lost.
-            Err(error) if error.raw_os_error() == Some(Errno::ENOBUFS as i32) => Ok(Changes::ALL),
+            Ok(()) => Ok(NetworkChanges::from_datagram(&self.buffer)),
+            // The socket buffer overflowed, so notifications were lost.
+            Err(error) if error.raw_os_error() == Some(Errno::ENOBUFS as i32) => {
+                Ok(NetworkChanges::ALL)
+            }
             Err(error) => Err(NetError::Socket(error)),
         }
     }
@@ -179,7 +182,7 @@ mod tests {
 
     use super::*;
 
-    fn message(kind: u16, payload: usize) -> Vec<u8> {
+    fn netlink_message(kind: u16, payload: usize) -> Vec<u8> {
         let length = 16 + payload;
         let mut bytes = (length as u32).to_ne_bytes().to_vec();
         bytes.extend(kind.to_ne_bytes());
@@ -189,35 +192,44 @@ mod tests {
 
     #[test]
     fn reads_the_types_of_all_messages_in_a_datagram() {
-        let routes = Changes {
+        let routes = NetworkChanges {
             routes: true,
-            ..Changes::default()
+            ..NetworkChanges::default()
         };
-        assert_eq!(Changes::of_datagram(&message(24, 12)), routes);
-        assert_eq!(Changes::of_datagram(&message(3, 0)), Changes::default());
-
-        let mut two = message(16, 5);
-        two.extend(message(21, 8));
         assert_eq!(
-            Changes::of_datagram(&two),
-            Changes {
+            NetworkChanges::from_datagram(&netlink_message(24, 12)),
+            routes
+        );
+        assert_eq!(
+            NetworkChanges::from_datagram(&netlink_message(3, 0)),
+            NetworkChanges::default()
+        );
+
+        let mut two = netlink_message(16, 5);
+        two.extend(netlink_message(21, 8));
+        assert_eq!(
+            NetworkChanges::from_datagram(&two),
+            NetworkChanges {
                 links: true,
                 addresses: true,
-                ..Changes::default()
+                ..NetworkChanges::default()
             }
         );
     }
 
     #[test]
-    fn a_datagram_cut_off_means_anything() {
-        let bytes = message(24, 12);
-        assert_eq!(Changes::of_datagram(&bytes[..20]), Changes::ALL);
+    fn a_truncated_datagram_marks_everything_as_changed() {
+        let bytes = netlink_message(24, 12);
+        assert_eq!(
+            NetworkChanges::from_datagram(&bytes[..20]),
+            NetworkChanges::ALL
+        );
     }
 
     proptest! {
         #[test]
-        fn any_bytes_are_read_to_an_end(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-            Changes::of_datagram(&bytes);
+        fn parsing_arbitrary_bytes_terminates_without_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+            NetworkChanges::from_datagram(&bytes);
         }
     }
 }

@@ -11,7 +11,7 @@ use rtnetlink::packet_route::{
     rule::RuleAttribute,
 };
 
-use super::{NetError, Network, Result, collect, route::Route};
+use super::{NetError, NetlinkClient, Result, collect_replies, route::Route};
 
 /// Documentation addresses (RFC 5737, RFC 3849, RFC 9637), which normally match only the default route.
 /// Test networks do use them, so each family has alternatives.
@@ -30,7 +30,7 @@ const DEFAULT_ROUTE_PROBES: [&[IpAddr]; 2] = [
 /// VPN clients override the default route with two /1 routes, or with 2000::/3.
 const LONGEST_DEFAULT_PREFIX: u8 = 3;
 
-impl Network {
+impl NetlinkClient {
     /// Returns the interfaces of the default routes, those of IPv4 first.
     ///
     /// # Errors
@@ -39,7 +39,7 @@ impl Network {
         let mut interfaces = Vec::new();
         for probes in DEFAULT_ROUTE_PROBES {
             for &probe in probes {
-                let entry = self.fib_entry(probe).await?;
+                let entry = self.lookup_fib_entry(probe).await?;
                 let is_default = |entry: &RouteMessage| {
                     entry.header.destination_prefix_length <= LONGEST_DEFAULT_PREFIX
                 };
@@ -57,7 +57,7 @@ impl Network {
     /// # Errors
     /// Fails if the kernel does not answer.
     pub async fn next_hop_interfaces(&self, destination: IpAddr) -> Result<BTreeSet<u32>> {
-        let entry = self.fib_entry(destination).await?;
+        let entry = self.lookup_fib_entry(destination).await?;
         Ok(entry.iter().flat_map(egress_interfaces).collect())
     }
 
@@ -67,7 +67,7 @@ impl Network {
     /// # Errors
     /// Fails if the kernel does not answer.
     pub async fn has_forwarding_rules(&self) -> Result<bool> {
-        let rules = self.rules().await?;
+        let rules = self.dump_rules().await?;
         let mut selectors = rules.iter().flat_map(|rule| &rule.attributes);
         Ok(selectors.any(|selector| {
             matches!(
@@ -81,11 +81,11 @@ impl Network {
     }
 
     /// Returns the unicast route that matches an address (`ip route get fibmatch`).
-    async fn fib_entry(&self, destination: IpAddr) -> Result<Option<RouteMessage>> {
-        let mut request = Route::request(destination);
+    async fn lookup_fib_entry(&self, destination: IpAddr) -> Result<Option<RouteMessage>> {
+        let mut request = Route::lookup_request(destination);
         request.header.flags |= RouteFlags::FibMatch;
-        let what = format!("the route to {destination}");
-        match collect(&what, self.handle.route().get(request).execute()).await {
+        let description = format!("the route to {destination}");
+        match collect_replies(&description, self.handle.route().get(request).execute()).await {
             Ok(entries) => {
                 let mut entries = entries.into_iter();
                 Ok(entries.find(|entry| entry.header.kind == RouteType::Unicast))
@@ -93,7 +93,7 @@ impl Network {
             Err(NetError::Request {
                 source: rtnetlink::Error::NetlinkError(error),
                 ..
-            }) if Route::is_refusal(Errno::from_raw(-error.raw_code())) => Ok(None),
+            }) if Route::is_unreachable_errno(Errno::from_raw(-error.raw_code())) => Ok(None),
             Err(error) => Err(error),
         }
     }

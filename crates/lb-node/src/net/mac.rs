@@ -1,15 +1,15 @@
-//! Ethernet addresses.
+//! Ethernet MAC addresses.
 
 use std::fmt;
 
-/// A 48-bit Ethernet address, in the order in which it is sent.
+/// A 48-bit MAC address, in transmission order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Mac(pub [u8; 6]);
 
 impl Mac {
-    /// `ff:ff:ff:ff:ff:ff`, all stations.
+    /// The broadcast address, `ff:ff:ff:ff:ff:ff`.
     pub const BROADCAST: Self = Self([0xff; 6]);
-    /// `00:00:00:00:00:00`, which ARP uses for "not known".
+    /// The all-zero address, which ARP uses for an unknown MAC address.
     pub const ZERO: Self = Self([0; 6]);
 
     /// Parses the form that [`fmt::Display`] writes.
@@ -19,8 +19,8 @@ impl Mac {
         octets.try_into().ok().map(Self)
     }
 
-    /// Whether one station can own it: not zero, and the group bit is clear.
-    pub fn is_station(self) -> bool {
+    /// Whether this is a valid unicast address: it is not zero, and the group bit is clear.
+    pub fn is_unicast(self) -> bool {
         self != Self::ZERO && self.0[0] & 1 == 0
     }
 }
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn prints_as_people_write_it() {
+    fn displays_as_colon_separated_lowercase_hex() {
         assert_eq!(
             Mac([0x02, 0, 0x5e, 0x10, 0, 0xff]).to_string(),
             "02:00:5e:10:00:ff"
@@ -51,10 +51,10 @@ mod tests {
     }
 
     #[test]
-    fn groups_and_zero_are_no_stations() {
-        assert!(Mac([2, 0, 0, 0, 0, 1]).is_station());
-        assert!(!Mac::BROADCAST.is_station());
-        assert!(!Mac([0x33, 0x33, 0, 0, 0, 1]).is_station());
-        assert!(!Mac::ZERO.is_station());
+    fn multicast_broadcast_and_zero_addresses_are_not_unicast() {
+        assert!(Mac([2, 0, 0, 0, 0, 1]).is_unicast());
+        assert!(!Mac::BROADCAST.is_unicast());
+        assert!(!Mac([0x33, 0x33, 0, 0, 0, 1]).is_unicast());
+        assert!(!Mac::ZERO.is_unicast());
     }
 }

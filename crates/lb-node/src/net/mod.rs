@@ -1,9 +1,9 @@
-//! Links, addresses and routes of this network namespace, through netlink.
+//! Reads the links, addresses and routes of this network namespace through netlink.
 //!
-//! [`Network`] asks, [`Events`] says when to ask again, and everything that follows
-//! from an answer is a pure function of it ([`Snapshot`], [`is_local_endpoint`]).
-//! The namespace is that of the thread that calls [`Network::open`] or
-//! [`Network::events`].
+//! [`NetlinkClient`] queries the kernel, and [`NetlinkEvents`] signals when to query again.
+//! Everything derived from the answers is a pure function of them ([`NetworkSnapshot`],
+//! [`is_local_endpoint`]). The namespace is that of the thread that calls [`NetlinkClient::open`]
+//! or [`NetlinkClient::subscribe`].
 
 mod connections;
 mod conntrack;
@@ -40,112 +40,117 @@ use rtnetlink::{
 };
 use tokio::{sync::Mutex, time::timeout};
 
-use self::prefixes::Prefixes;
+use self::prefixes::RoutePrefixes;
 pub use self::{
     connections::{Connection, visit_conntrack, visit_sockets},
-    conntrack::be_liberal,
-    events::{Changes, Events},
+    conntrack::set_conntrack_liberal,
+    events::{NetlinkEvents, NetworkChanges},
     mac::Mac,
-    neighbour::Known,
+    neighbour::NeighbourResolution,
     route::{Route, RouteKind, is_local_endpoint},
-    route_cache::Routes,
-    snapshot::{Address, Link, LinkKind, Snapshot, SnatChoice},
-    sock_destroy::{Connected, destroy},
+    route_cache::RouteCache,
+    snapshot::{Address, Link, LinkKind, NetworkSnapshot, SnatConfig},
+    sock_destroy::{ConnectedUdpSockets, destroy_udp_sockets},
 };
 
-/// The kernel answers within microseconds. An answer that the library cannot parse
-/// never reaches its request, which would wait for ever.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// The timeout for a netlink request. The kernel replies within microseconds, but the library drops
+/// replies that it cannot parse, which would leave the request waiting forever.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 type Result<T, E = NetError> = std::result::Result<T, E>;
 
-/// What can go wrong in asking the kernel.
+/// An error from a netlink query.
 #[derive(Debug, thiserror::Error)]
 pub enum NetError {
-    /// No netlink socket, or it broke.
+    /// The netlink socket could not be opened, or it failed.
     #[error("netlink socket: {0}; does this kernel or sandbox allow AF_NETLINK?")]
     Socket(#[source] io::Error),
-    /// The kernel refused a question.
-    #[error("asking the kernel for {what}: {source}")]
+    /// The kernel rejected a request.
+    #[error("asking the kernel for {description}: {source}")]
     Request {
-        /// What was asked for.
-        what: String,
-        /// As rtnetlink tells it.
+        /// A description of the request, for the error message.
+        description: String,
+        /// The error that rtnetlink reported.
         source: rtnetlink::Error,
     },
-    /// The kernel did not answer in time.
-    #[error("asking the kernel for {what}: no answer within {PATIENCE:?}")]
-    Silent {
-        /// What was asked for.
-        what: String,
+    /// The kernel did not reply in time.
+    #[error("asking the kernel for {description}: no answer within {REQUEST_TIMEOUT:?}")]
+    Timeout {
+        /// A description of the request, for the error message.
+        description: String,
     },
-    /// A name that no interface has.
+    /// No interface has the requested name.
     #[error("there is no interface {name}; this host has: {}", known.join(", "))]
     NoSuchInterface {
-        /// The name that was looked for.
+        /// The requested interface name.
         name: String,
-        /// Those that exist, by index.
+        /// The names of the existing interfaces, in index order.
         known: Vec<String>,
     },
 }
 
-/// A connection to the kernel's routing tables; clones share it.
+/// An rtnetlink connection for querying links, addresses, routes and neighbours. Clones share the
+/// connection.
 #[derive(Clone)]
-pub struct Network {
+pub struct NetlinkClient {
     handle: rtnetlink::Handle,
-    /// The kernel lists one thing at a time on a socket; a second question meanwhile
-    /// fails with EBUSY.
-    listing: Arc<Mutex<()>>,
+    /// Serializes dump requests. The kernel allows one dump at a time per socket, and fails a
+    /// second one with EBUSY.
+    dump_lock: Arc<Mutex<()>>,
 }
 
-// === impl Network ===
+// === impl NetlinkClient ===
 
-impl Network {
-    /// Connects, and spawns the connection's task onto the current tokio runtime,
-    /// where it ends with the last clone.
+impl NetlinkClient {
+    /// Opens the connection and spawns its task on the current tokio runtime. The task ends when
+    /// the last clone is dropped.
     ///
     /// # Errors
-    /// Where there is no netlink socket to be had.
+    ///
+    /// Fails if the netlink socket cannot be opened.
     pub fn open() -> Result<Self> {
         let (connection, handle, _) = rtnetlink::new_connection().map_err(NetError::Socket)?;
         tokio::spawn(connection);
         Ok(Self {
             handle,
-            listing: Arc::default(),
+            dump_lock: Arc::default(),
         })
     }
 
-    /// Subscribes to changes from now on: subscribe first, then take a snapshot, and
-    /// nothing is missed.
+    /// Subscribes to network changes. To miss no change, subscribe before taking a snapshot.
     ///
     /// # Errors
-    /// Where there is no netlink socket to be had.
-    pub fn events(&self) -> Result<Events> {
-        Events::open()
+    ///
+    /// Fails if the netlink socket cannot be opened.
+    pub fn subscribe(&self) -> Result<NetlinkEvents> {
+        NetlinkEvents::open()
     }
 
-    /// All links and addresses, except the Service addresses that kube-proxy puts on `kube-ipvs0`.
+    /// Returns all links and addresses, except the Service addresses that kube-proxy puts on
+    /// `kube-ipvs0`.
     ///
-    /// A change in the middle of it may show in one and not in the other; it also
-    /// causes an event, after which the next snapshot is right.
+    /// Links and addresses are dumped separately, so a concurrent change may show in only one of
+    /// them. That change also causes an event, and the next snapshot is consistent.
     ///
     /// # Errors
-    /// Where the kernel does not answer.
-    pub async fn snapshot(&self) -> Result<Snapshot> {
+    ///
+    /// Fails if the kernel does not answer.
+    pub async fn snapshot(&self) -> Result<NetworkSnapshot> {
         let links = self.links().await?;
-        let _turn = self.listing.lock().await;
-        let addresses = collect("addresses", self.handle.address().get().execute()).await?;
+        let _dump_guard = self.dump_lock.lock().await;
+        let addresses = collect_replies("addresses", self.handle.address().get().execute()).await?;
         let addresses = addresses.iter().filter_map(Address::from_message).collect();
-        Ok(Snapshot { links, addresses }.without_ipvs_addresses())
+        Ok(NetworkSnapshot { links, addresses }.without_ipvs_addresses())
     }
 
-    /// All links, by index.
+    /// Returns all links, keyed by interface index.
     ///
     /// # Errors
-    /// Where the kernel does not answer.
+    ///
+    /// Fails if the kernel does not answer.
     pub async fn links(&self) -> Result<BTreeMap<u32, Link>> {
-        let _turn = self.listing.lock().await;
-        let links = collect("links", self.handle.link().get().execute()).await?;
+        let _dump_guard = self.dump_lock.lock().await;
+        let links = collect_replies("links", self.handle.link().get().execute()).await?;
         Ok(links
             .into_iter()
             .map(Link::from)
@@ -153,72 +158,80 @@ impl Network {
             .collect())
     }
 
-    /// The interfaces, by index, where filters of TC may look at what comes in or leaves.
+    /// Returns the indices of the interfaces that have a `clsact` or `ingress` qdisc, and so may
+    /// have TC filters.
     ///
     /// # Errors
-    /// Where the kernel does not answer.
-    pub async fn filtered(&self) -> Result<BTreeSet<u32>> {
-        let _turn = self.listing.lock().await;
-        let disciplines = collect("queues", self.handle.qdisc().get().execute()).await?;
-        let filters = |it: &TcAttribute| matches!(it, TcAttribute::Kind(kind) if kind == "clsact" || kind == "ingress");
-        let filtered = disciplines
+    ///
+    /// Fails if the kernel does not answer.
+    pub async fn interfaces_with_tc_hooks(&self) -> Result<BTreeSet<u32>> {
+        let _dump_guard = self.dump_lock.lock().await;
+        let qdiscs = collect_replies("queues", self.handle.qdisc().get().execute()).await?;
+        let is_filter_qdisc = |attribute: &TcAttribute| matches!(attribute, TcAttribute::Kind(kind) if kind == "clsact" || kind == "ingress");
+        let filtered = qdiscs
             .into_iter()
-            .filter(|it| it.attributes.iter().any(filters));
-        Ok(filtered.map(|it| it.header.index as u32).collect())
+            .filter(|qdisc| qdisc.attributes.iter().any(is_filter_qdisc));
+        Ok(filtered.map(|qdisc| qdisc.header.index as u32).collect())
     }
 
-    /// The networks by whose addresses, as the source, routing rules choose the way.
+    /// Returns the source prefixes that policy routing rules match on.
     ///
     /// # Errors
-    /// Where the kernel does not answer.
-    pub async fn ruled_sources(&self) -> Result<Vec<IpNet>> {
-        let rules = self.rules().await?;
+    ///
+    /// Fails if the kernel does not answer.
+    pub async fn rule_source_prefixes(&self) -> Result<Vec<IpNet>> {
+        let rules = self.dump_rules().await?;
         let networks = rules.iter().filter_map(|rule| {
-            let source = rule.attributes.iter().find_map(|it| match it {
-                RuleAttribute::Source(source) => Some(*source),
-                _ => None,
-            });
+            let source = rule
+                .attributes
+                .iter()
+                .find_map(|attribute| match attribute {
+                    RuleAttribute::Source(source) => Some(*source),
+                    _ => None,
+                });
             IpNet::new(source?, rule.header.src_len).ok()
         });
         Ok(networks.collect())
     }
 
-    async fn rules(&self) -> Result<Vec<RuleMessage>> {
-        let _turn = self.listing.lock().await;
+    async fn dump_rules(&self) -> Result<Vec<RuleMessage>> {
+        let _dump_guard = self.dump_lock.lock().await;
         let mut rules = Vec::new();
         for version in [IpVersion::V4, IpVersion::V6] {
             let request = self.handle.rule().get(version);
-            rules.extend(collect("routing rules", request.execute()).await?);
+            rules.extend(collect_replies("routing rules", request.execute()).await?);
         }
         Ok(rules)
     }
 
-    /// Which addresses have one way, by all routes and rules.
-    async fn prefixes(&self) -> Result<Prefixes> {
-        let mut prefixes = Prefixes::default();
-        self.rules()
+    /// Returns the destination prefixes of all routes and routing rules.
+    async fn dump_route_prefixes(&self) -> Result<RoutePrefixes> {
+        let mut prefixes = RoutePrefixes::default();
+        self.dump_rules()
             .await?
             .iter()
-            .for_each(|it| prefixes.add_rule(it));
-        let _turn = self.listing.lock().await;
+            .for_each(|rule| prefixes.add_rule(rule));
+        let _dump_guard = self.dump_lock.lock().await;
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
-            let mut all = RouteMessage::default();
-            all.header.address_family = family;
-            let routes = collect("routes", self.handle.route().get(all).execute()).await?;
-            routes.iter().for_each(|it| prefixes.add_route(it));
+            let mut request = RouteMessage::default();
+            request.header.address_family = family;
+            let routes =
+                collect_replies("routes", self.handle.route().get(request).execute()).await?;
+            routes.iter().for_each(|route| prefixes.add_route(route));
         }
         Ok(prefixes)
     }
 
-    /// The way that the kernel would send a packet for this address, its routing
-    /// rules included. Where there is none, the kind is [`RouteKind::Unreachable`].
+    /// Looks up the route to `destination`, taking routing rules into account. If there is no
+    /// route, the result has the kind [`RouteKind::Unreachable`].
     ///
     /// # Errors
-    /// Where the kernel does not answer.
+    ///
+    /// Fails if the kernel does not answer.
     pub async fn route_to(&self, destination: IpAddr) -> Result<Route> {
-        let what = format!("the route to {destination}");
-        let request = self.handle.route().get(Route::request(destination));
-        match collect(&what, request.execute()).await {
+        let description = format!("the route to {destination}");
+        let request = self.handle.route().get(Route::lookup_request(destination));
+        match collect_replies(&description, request.execute()).await {
             Ok(answers) => Ok(answers
                 .into_iter()
                 .next()
@@ -226,110 +239,137 @@ impl Network {
             Err(NetError::Request {
                 source: rtnetlink::Error::NetlinkError(error),
                 ..
-            }) if Route::is_refusal(Errno::from_raw(-error.raw_code())) => Ok(Route::UNREACHABLE),
+            }) if Route::is_unreachable_errno(Errno::from_raw(-error.raw_code())) => {
+                Ok(Route::UNREACHABLE)
+            }
             Err(error) => Err(error),
         }
     }
 
-    /// Has the kernel resolve the link addresses of these neighbours, by interface index, and
-    /// keep them so (`ip neighbour … managed`, Linux 5.16): XDP sends to those alone that are
-    /// resolved. What was set by hand (`permanent`) stays as it is. Those that do not answer are
-    /// asked again: the kernel itself would wait for five seconds each time. Those of whom
-    /// `doubted` says so are asked whether they are still there, which the kernel itself would do
-    /// after half a minute. Gives what was known of each before.
+    /// Makes the kernel resolve these neighbours, given as (interface index, address), and keep
+    /// them resolved (`ip neighbour … managed`, Linux 5.16). XDP can send only to resolved
+    /// neighbours. Returns each neighbour's state before the call.
+    ///
+    /// Permanent entries are left unchanged. Failed entries are retried at once, where the kernel
+    /// would wait five seconds. Neighbours for which `needs_probe` returns true are probed at once,
+    /// where the kernel would wait half a minute.
     ///
     /// # Errors
-    /// Where the kernel does not answer, or refuses.
-    pub async fn keep_neighbours(
+    ///
+    /// Fails if the kernel does not answer or rejects a request.
+    pub async fn manage_neighbours(
         &self,
-        wanted: BTreeSet<(u32, IpAddr)>,
-        doubted: impl Fn(&(u32, IpAddr)) -> bool,
-    ) -> Result<BTreeMap<(u32, IpAddr), Known>> {
-        if wanted.is_empty() {
+        neighbours: BTreeSet<(u32, IpAddr)>,
+        needs_probe: impl Fn(&(u32, IpAddr)) -> bool,
+    ) -> Result<BTreeMap<(u32, IpAddr), NeighbourResolution>> {
+        if neighbours.is_empty() {
             return Ok(BTreeMap::new());
         }
-        let entries = self.neighbours(|it| wanted.contains(&it.key)).await?;
-        let well = entries
-            .iter()
-            .filter(|it| it.kept && it.known != Known::Silent);
-        let well: BTreeSet<_> = well.map(|it| it.key).collect();
+        let entries = self
+            .dump_neighbours(|entry| neighbours.contains(&entry.key))
+            .await?;
+        let already_managed = entries.iter().filter(|entry| {
+            entry.is_managed_or_static && entry.resolution != NeighbourResolution::Failed
+        });
+        let already_managed: BTreeSet<_> = already_managed.map(|entry| entry.key).collect();
         let request = |&(interface, ip): &(u32, IpAddr)| {
             let request = self.handle.neighbours().add(interface, ip);
             (format!("to resolve neighbour {ip}"), request.replace())
         };
-        let keep = |key: &(u32, IpAddr)| {
-            let (what, request) = request(key);
-            (what, neighbour::managed(request))
+        let manage_request = |key: &(u32, IpAddr)| {
+            let (description, request) = request(key);
+            (description, neighbour::with_managed_flag(request))
         };
-        let answering = entries.iter().filter(|it| it.known == Known::Yes);
-        let doubted = answering.filter(|it| it.kept && !it.probed && doubted(&it.key));
-        let doubts = doubted.flat_map(|it| {
-            let (what, probe) = request(&it.key);
-            [(what, neighbour::doubted(probe)), keep(&it.key)]
+        let resolved = entries
+            .iter()
+            .filter(|entry| entry.resolution == NeighbourResolution::Resolved);
+        let to_probe = resolved.filter(|entry| {
+            entry.is_managed_or_static && !entry.is_probing && needs_probe(&entry.key)
         });
-        let missing = wanted.difference(&well).map(keep);
-        for (what, request) in doubts.chain(missing) {
-            answered(&what, request.execute()).await?;
+        let probe_requests = to_probe.flat_map(|entry| {
+            let (description, probe) = request(&entry.key);
+            [
+                (description, neighbour::with_probe_state(probe)),
+                manage_request(&entry.key),
+            ]
+        });
+        let missing = neighbours.difference(&already_managed).map(manage_request);
+        for (description, request) in probe_requests.chain(missing) {
+            await_reply(&description, request.execute()).await?;
         }
-        Ok(entries.iter().map(|it| (it.key, it.known)).collect())
+        Ok(entries
+            .iter()
+            .map(|entry| (entry.key, entry.resolution))
+            .collect())
     }
 
-    /// Stations on these interfaces that the kernel has spoken to, with the interface's index and their
-    /// link address; none by an address that is of one link alone.
+    /// Returns the resolved unicast neighbours on these interfaces, as (interface index, IP
+    /// address, MAC address). IPv6 link-local addresses are skipped.
     ///
     /// # Errors
-    /// Where the kernel does not answer.
-    pub async fn stations(&self, interfaces: &BTreeSet<u32>) -> Result<Vec<(u32, IpAddr, Mac)>> {
-        let is_station = |it: &neighbour::Entry| {
-            let (interface, ip) = it.key;
-            let local = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
-            interfaces.contains(&interface) && it.known == Known::Yes && !local
+    ///
+    /// Fails if the kernel does not answer.
+    pub async fn resolved_neighbours(
+        &self,
+        interfaces: &BTreeSet<u32>,
+    ) -> Result<Vec<(u32, IpAddr, Mac)>> {
+        let is_candidate = |entry: &neighbour::NeighbourEntry| {
+            let (interface, ip) = entry.key;
+            let is_link_local = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
+            interfaces.contains(&interface)
+                && entry.resolution == NeighbourResolution::Resolved
+                && !is_link_local
         };
-        let mut stations: Vec<_> = self
-            .neighbours(is_station)
+        let mut neighbours: Vec<_> = self
+            .dump_neighbours(is_candidate)
             .await?
             .into_iter()
-            .filter_map(|it| Some((it.key.0, it.key.1, Mac(it.link?))))
-            .filter(|(_, ip, mac)| mac.is_station() && !ip.is_multicast())
+            .filter_map(|entry| Some((entry.key.0, entry.key.1, Mac(entry.mac?))))
+            .filter(|(_, ip, mac)| mac.is_unicast() && !ip.is_multicast())
             .collect();
-        stations.sort();
-        Ok(stations)
+        neighbours.sort();
+        Ok(neighbours)
     }
 
-    /// What the kernel knows of some neighbours.
-    async fn neighbours(
+    /// Returns the entries of the kernel's neighbour table that satisfy `predicate`.
+    async fn dump_neighbours(
         &self,
-        which: impl Fn(&neighbour::Entry) -> bool,
-    ) -> Result<Vec<neighbour::Entry>> {
-        let _turn = self.listing.lock().await;
-        let known = collect("neighbours", self.handle.neighbours().get().execute()).await?;
-        let entries = known.iter().filter_map(neighbour::entry);
-        Ok(entries.filter(which).collect())
+        predicate: impl Fn(&neighbour::NeighbourEntry) -> bool,
+    ) -> Result<Vec<neighbour::NeighbourEntry>> {
+        let _dump_guard = self.dump_lock.lock().await;
+        let messages =
+            collect_replies("neighbours", self.handle.neighbours().get().execute()).await?;
+        let entries = messages.iter().filter_map(neighbour::parse_entry);
+        Ok(entries.filter(predicate).collect())
     }
 
-    /// Tells the kernel that somebody sends to these link addresses by these interfaces, as XDP does
-    /// by what the kernel said of a neighbour. By itself it would never ask again whether that is
-    /// still right, and whoever has another link address since would not be found.
+    /// Marks the stale neighbour entries with these MAC addresses on these interfaces as used, so
+    /// that the kernel revalidates them. The kernel does not see traffic that XDP sends, so it
+    /// would otherwise never notice that a neighbour's MAC address has changed.
     ///
     /// # Errors
-    /// Where the kernel does not answer, or refuses one of them; it is told of all others.
-    pub async fn use_neighbours(
+    ///
+    /// Fails if the kernel does not answer or rejects a request. After a rejection, the remaining entries are still marked.
+    pub async fn revalidate_stale_neighbours(
         &self,
-        links: &BTreeSet<[u8; 6]>,
+        macs: &BTreeSet<[u8; 6]>,
         interfaces: &BTreeSet<u32>,
     ) -> Result<()> {
-        let is_used = |it: &neighbour::Entry| {
-            let known = it.link.is_some_and(|link| links.contains(&link));
-            known && it.stale && !it.kept && interfaces.contains(&it.key.0)
+        let is_used = |entry: &neighbour::NeighbourEntry| {
+            let has_used_mac = entry.mac.is_some_and(|mac| macs.contains(&mac));
+            has_used_mac
+                && entry.is_stale
+                && !entry.is_managed_or_static
+                && interfaces.contains(&entry.key.0)
         };
         let mut outcome = Ok(());
-        for entry in self.neighbours(is_used).await? {
+        for entry in self.dump_neighbours(is_used).await? {
             let (interface, ip) = entry.key;
             let request = self.handle.neighbours().add(interface, ip).replace();
-            let what = format!("to ask for neighbour {ip}");
-            match answered(&what, neighbour::used(request).execute()).await {
-                // Nor would it answer about the others.
-                Err(silent @ NetError::Silent { .. }) => return Err(silent),
+            let description = format!("to ask for neighbour {ip}");
+            match await_reply(&description, neighbour::with_use_flag(request).execute()).await {
+                // After one timeout, the remaining requests would time out too.
+                Err(timed_out @ NetError::Timeout { .. }) => return Err(timed_out),
                 answer => outcome = outcome.and(answer),
             }
         }
@@ -337,23 +377,25 @@ impl Network {
     }
 }
 
-async fn collect<T>(
-    what: &str,
+async fn collect_replies<T>(
+    description: &str,
     answers: impl Stream<Item = Result<T, rtnetlink::Error>>,
 ) -> Result<Vec<T>> {
-    answered(what, answers.try_collect()).await
+    await_reply(description, answers.try_collect()).await
 }
 
-async fn answered<T>(
-    what: &str,
+async fn await_reply<T>(
+    description: &str,
     answer: impl Future<Output = Result<T, rtnetlink::Error>>,
 ) -> Result<T> {
-    let what = || what.to_owned();
-    match timeout(PATIENCE, answer).await {
+    let description = || description.to_owned();
+    match timeout(REQUEST_TIMEOUT, answer).await {
         Ok(answer) => answer.map_err(|source| NetError::Request {
-            what: what(),
+            description: description(),
             source,
         }),
-        Err(_elapsed) => Err(NetError::Silent { what: what() }),
+        Err(_elapsed) => Err(NetError::Timeout {
+            description: description(),
+        }),
     }
 }

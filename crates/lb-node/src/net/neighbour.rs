@@ -1,4 +1,4 @@
-//! Neighbours whose link addresses the kernel keeps.
+//! Parses entries of the kernel's neighbour table, and builds requests to update them.
 
 use std::net::IpAddr;
 
@@ -10,82 +10,88 @@ use rtnetlink::{
     },
 };
 
-/// Whether a neighbour's link address is known.
+/// The state of address resolution for a neighbour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Known {
-    /// It is, or was a moment ago.
-    Yes,
-    /// It is being asked for.
-    Asked,
-    /// It does not answer.
-    Silent,
+pub enum NeighbourResolution {
+    /// The MAC address is known, although it may be stale.
+    Resolved,
+    /// Address resolution is in progress.
+    Pending,
+    /// The neighbour did not answer.
+    Failed,
 }
 
-/// An entry of the kernel's.
-pub(super) struct Entry {
-    /// The interface's index, and the address.
+/// An entry of the kernel's neighbour table.
+pub(super) struct NeighbourEntry {
+    /// The interface index and the neighbour's IP address.
     pub(super) key: (u32, IpAddr),
-    pub(super) known: Known,
-    /// It is being asked whether it is still there.
-    pub(super) probed: bool,
-    /// It stays as it is: by hand, or since the kernel was asked to keep it so.
-    pub(super) kept: bool,
-    /// Its link address.
-    pub(super) link: Option<[u8; 6]>,
-    /// The kernel would ask whether that is right if it sent there itself.
-    pub(super) stale: bool,
+    pub(super) resolution: NeighbourResolution,
+    /// Whether the kernel is probing the neighbour's reachability (`NUD_PROBE`).
+    pub(super) is_probing: bool,
+    /// Whether the entry never expires, because it is static or managed by the kernel.
+    pub(super) is_managed_or_static: bool,
+    /// The neighbour's MAC address, if it is resolved.
+    pub(super) mac: Option<[u8; 6]>,
+    /// Whether the entry is `NUD_STALE`: the kernel would revalidate it when it next sends to the
+    /// neighbour.
+    pub(super) is_stale: bool,
 }
 
-/// Reads an entry.
-pub(super) fn entry(message: &NeighbourMessage) -> Option<Entry> {
+/// Parses a neighbour message. Returns `None` if it has no IP address.
+pub(super) fn parse_entry(message: &NeighbourMessage) -> Option<NeighbourEntry> {
     let header = &message.header;
     let known = match header.state {
-        NeighbourState::Failed => Known::Silent,
-        NeighbourState::None | NeighbourState::Incomplete => Known::Asked,
-        _ => Known::Yes,
+        NeighbourState::Failed => NeighbourResolution::Failed,
+        NeighbourState::None | NeighbourState::Incomplete => NeighbourResolution::Pending,
+        _ => NeighbourResolution::Resolved,
     };
-    let by_hand = [NeighbourState::Permanent, NeighbourState::Noarp].contains(&header.state);
+    let is_static = [NeighbourState::Permanent, NeighbourState::Noarp].contains(&header.state);
     let (mut managed, mut ip, mut link) = (false, None, None);
     for attribute in &message.attributes {
         match attribute {
             NeighbourAttribute::ExtFlags(flags) => {
                 managed = flags.contains(NeighbourExtFlags::Managed);
             }
-            NeighbourAttribute::Destination(NeighbourAddress::Inet(it)) => ip = Some((*it).into()),
-            NeighbourAttribute::Destination(NeighbourAddress::Inet6(it)) => ip = Some((*it).into()),
-            NeighbourAttribute::LinkLayerAddress(it) => link = it.as_slice().try_into().ok(),
+            NeighbourAttribute::Destination(NeighbourAddress::Inet(addr)) => {
+                ip = Some((*addr).into())
+            }
+            NeighbourAttribute::Destination(NeighbourAddress::Inet6(addr)) => {
+                ip = Some((*addr).into())
+            }
+            NeighbourAttribute::LinkLayerAddress(bytes) => link = bytes.as_slice().try_into().ok(),
             _ => {}
         }
     }
-    Some(Entry {
+    Some(NeighbourEntry {
         key: (header.ifindex, ip?),
-        known,
-        probed: header.state == NeighbourState::Probe,
-        kept: managed || by_hand,
-        link,
-        stale: header.state == NeighbourState::Stale,
+        resolution: known,
+        is_probing: header.state == NeighbourState::Probe,
+        is_managed_or_static: managed || is_static,
+        mac: link,
+        is_stale: header.state == NeighbourState::Stale,
     })
 }
 
-/// Makes a request for a neighbour one to ask it, now, whether it is still there: it is given
-/// up within three seconds where it is not. The kernel does not keep it from then on.
-pub(super) fn doubted(mut request: NeighbourAddRequest) -> NeighbourAddRequest {
+/// Changes a neighbour request so that the kernel probes the neighbour at once, and marks it as
+/// failed within three seconds if it does not answer. This clears the entry's managed flag.
+pub(super) fn with_probe_state(mut request: NeighbourAddRequest) -> NeighbourAddRequest {
     request.message_mut().header.state = NeighbourState::Probe;
     request
 }
 
-/// Makes a request for a neighbour one to take note that somebody sends there: the kernel asks for
-/// its link address where it has not been heard of for a while, as if it sent something itself.
-pub(super) fn used(mut request: NeighbourAddRequest) -> NeighbourAddRequest {
+/// Sets `NTF_USE` on a neighbour request. The kernel then acts as if it had sent a packet to the
+/// neighbour, and revalidates a stale entry.
+pub(super) fn with_use_flag(mut request: NeighbourAddRequest) -> NeighbourAddRequest {
     let message = request.message_mut();
     message.header.state = NeighbourState::None;
     message.header.flags = NeighbourFlags::Use;
     request
 }
 
-/// Makes a request for a neighbour one to resolve it now and for good.
-pub(super) fn managed(request: NeighbourAddRequest) -> NeighbourAddRequest {
-    let mut request = used(request);
+/// Sets `NTF_EXT_MANAGED` on a neighbour request, so that the kernel resolves the neighbour now and
+/// keeps it resolved.
+pub(super) fn with_managed_flag(request: NeighbourAddRequest) -> NeighbourAddRequest {
+    let mut request = with_use_flag(request);
     let flags = NeighbourAttribute::ExtFlags(NeighbourExtFlags::Managed);
     request.message_mut().attributes.push(flags);
     request

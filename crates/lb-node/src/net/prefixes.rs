@@ -1,4 +1,4 @@
-//! Which addresses the kernel has one way to.
+//! Groups addresses that share a route, so that one route lookup serves a whole group.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -14,69 +14,83 @@ use rtnetlink::{
 
 use super::route::to_ip;
 
-/// `RTA_NH_ID`, which the crate does not name.
-const NH_ID: u16 = 30;
+/// The route attribute `RTA_NH_ID`, which the netlink crate does not define.
+const RTA_NH_ID: u16 = 30;
 
-/// The prefixes of all routes and routing rules. A way depends on the destination by these alone: to
-/// addresses with the same longest one it is the same, unless it is one of several next hops.
+/// The destination prefixes of all routes and routing rules. Addresses with the same longest
+/// matching prefix have the same route, unless that route is multipath.
 #[derive(Debug, Default)]
-pub(super) struct Prefixes {
-    /// By length; true where a route has several next hops.
+pub(super) struct RoutePrefixes {
+    /// The prefixes, grouped by length. The value is true if a route for the prefix may have
+    /// several next hops.
     by_length: BTreeMap<u8, BTreeMap<IpNet, bool>>,
 }
 
-// === impl Prefixes ===
+// === impl RoutePrefixes ===
 
-impl Prefixes {
-    /// Adds the destinations of a route.
+impl RoutePrefixes {
+    /// Adds the destination prefix of a route.
     pub(super) fn add_route(&mut self, route: &RouteMessage) {
-        let destination = route.attributes.iter().find_map(|it| match it {
-            RouteAttribute::Destination(addr) => to_ip(addr),
-            _ => None,
-        });
-        let may_differ = |it: &RouteAttribute| match it {
+        let destination = route
+            .attributes
+            .iter()
+            .find_map(|attribute| match attribute {
+                RouteAttribute::Destination(addr) => to_ip(addr),
+                _ => None,
+            });
+        let may_be_multipath = |attribute: &RouteAttribute| match attribute {
             RouteAttribute::MultiPath(_) => true,
-            // A next hop that has a number of its own may be a group.
-            RouteAttribute::Other(it) => it.kind() == NH_ID,
+            // A next-hop object may be a group of next hops.
+            RouteAttribute::Other(unknown) => unknown.kind() == RTA_NH_ID,
             _ => false,
         };
-        let differs = route.attributes.iter().any(may_differ);
+        let is_multipath = route.attributes.iter().any(may_be_multipath);
         let header = &route.header;
         let length = header.destination_prefix_length;
-        self.add(header.address_family, destination, length, differs);
+        self.add_prefix(header.address_family, destination, length, is_multipath);
     }
 
-    /// Adds those that a routing rule is about.
+    /// Adds the destination prefix that a routing rule matches on.
     pub(super) fn add_rule(&mut self, rule: &RuleMessage) {
-        let destination = rule.attributes.iter().find_map(|it| match it {
-            RuleAttribute::Destination(addr) => Some(*addr),
-            _ => None,
-        });
-        self.add(rule.header.family, destination, rule.header.dst_len, false);
+        let destination = rule
+            .attributes
+            .iter()
+            .find_map(|attribute| match attribute {
+                RuleAttribute::Destination(addr) => Some(*addr),
+                _ => None,
+            });
+        self.add_prefix(rule.header.family, destination, rule.header.dst_len, false);
     }
 
-    fn add(&mut self, family: AddressFamily, ip: Option<IpAddr>, length: u8, differs: bool) {
-        let any: IpAddr = match family {
+    fn add_prefix(
+        &mut self,
+        family: AddressFamily,
+        ip: Option<IpAddr>,
+        length: u8,
+        is_multipath: bool,
+    ) {
+        let unspecified: IpAddr = match family {
             AddressFamily::Inet => [0; 4].into(),
             AddressFamily::Inet6 => [0; 16].into(),
             _ => return,
         };
-        if let Ok(net) = IpNet::new(ip.unwrap_or(any), length) {
+        if let Ok(net) = IpNet::new(ip.unwrap_or(unspecified), length) {
             let nets = self.by_length.entry(length).or_default();
-            *nets.entry(net.trunc()).or_default() |= differs;
+            *nets.entry(net.trunc()).or_default() |= is_multipath;
         }
     }
 
-    /// What all addresses have in common that have the same way as this one; none where others may
-    /// have another one.
-    pub(super) fn common(&self, ip: IpAddr) -> Option<IpNet> {
+    /// Returns the longest prefix that matches `ip`, if all addresses with that longest match share
+    /// one route. Returns `None` if no prefix matches or a matching route is multipath.
+    pub(super) fn prefix_with_same_route(&self, ip: IpAddr) -> Option<IpNet> {
         let mut nets = self.by_length.iter().rev().filter_map(|(length, nets)| {
             let net = IpNet::new(ip, *length).ok()?.trunc();
-            nets.get(&net).map(|differs| (net, *differs))
+            nets.get(&net).map(|is_multipath| (net, *is_multipath))
         });
-        let (longest, differs) = nets.next()?;
-        // A shorter one counts where a rule passes the longest one's table by.
-        (!differs && nets.all(|(_, differs)| !differs)).then_some(longest)
+        let (longest, is_multipath) = nets.next()?;
+        // Shorter prefixes matter too, because a rule may skip the table that holds the longest
+        // one.
+        (!is_multipath && nets.all(|(_, is_multipath)| !is_multipath)).then_some(longest)
     }
 }
 
@@ -84,46 +98,46 @@ impl Prefixes {
 mod tests {
     use super::*;
 
-    fn prefixes(nets: &[(&str, bool)]) -> Prefixes {
-        let mut prefixes = Prefixes::default();
-        for (net, differs) in nets {
+    fn parse_prefixes(nets: &[(&str, bool)]) -> RoutePrefixes {
+        let mut prefixes = RoutePrefixes::default();
+        for (net, is_multipath) in nets {
             let net: IpNet = net.parse().expect("a network");
             let family = match net {
                 IpNet::V4(_) => AddressFamily::Inet,
                 IpNet::V6(_) => AddressFamily::Inet6,
             };
-            prefixes.add(family, Some(net.addr()), net.prefix_len(), *differs);
+            prefixes.add_prefix(family, Some(net.addr()), net.prefix_len(), *is_multipath);
         }
         prefixes
     }
 
     #[test]
-    fn addresses_with_one_longest_prefix_have_one_way() {
-        let prefixes = prefixes(&[
+    fn addresses_are_grouped_by_their_longest_matching_prefix() {
+        let prefixes = parse_prefixes(&[
             ("0.0.0.0/0", false),
             ("10.244.0.0/16", false),
             ("10.244.3.0/24", false),
             ("10.244.3.7/32", false),
             ("fd00::/64", false),
         ]);
-        let common = |ip: &str| {
-            let common = prefixes.common(ip.parse().expect("an address"));
-            common.map(|it| it.to_string())
+        let group_prefix = |ip: &str| {
+            let group_prefix = prefixes.prefix_with_same_route(ip.parse().expect("an address"));
+            group_prefix.map(|prefix| prefix.to_string())
         };
-        assert_eq!(common("10.244.1.1").as_deref(), Some("10.244.0.0/16"));
-        assert_eq!(common("10.244.3.6").as_deref(), Some("10.244.3.0/24"));
-        assert_eq!(common("10.244.3.7").as_deref(), Some("10.244.3.7/32"));
-        assert_eq!(common("192.0.2.1").as_deref(), Some("0.0.0.0/0"));
-        assert_eq!(common("fd00::1").as_deref(), Some("fd00::/64"));
-        assert_eq!(common("fd01::1"), None);
+        assert_eq!(group_prefix("10.244.1.1").as_deref(), Some("10.244.0.0/16"));
+        assert_eq!(group_prefix("10.244.3.6").as_deref(), Some("10.244.3.0/24"));
+        assert_eq!(group_prefix("10.244.3.7").as_deref(), Some("10.244.3.7/32"));
+        assert_eq!(group_prefix("192.0.2.1").as_deref(), Some("0.0.0.0/0"));
+        assert_eq!(group_prefix("fd00::1").as_deref(), Some("fd00::/64"));
+        assert_eq!(group_prefix("fd01::1"), None);
     }
 
     #[test]
-    fn of_several_next_hops_each_address_may_have_its_own() {
-        let prefixes = prefixes(&[("0.0.0.0/0", true), ("10.0.0.0/8", false)]);
-        let common = |ip: [u8; 4]| prefixes.common(ip.into());
-        assert_eq!(common([192, 0, 2, 1]), None);
-        // The route to 10.0.0.0/8 may be in a table that is not asked.
-        assert_eq!(common([10, 0, 0, 1]), None);
+    fn addresses_under_a_multipath_route_are_not_grouped() {
+        let prefixes = parse_prefixes(&[("0.0.0.0/0", true), ("10.0.0.0/8", false)]);
+        let group_prefix = |ip: [u8; 4]| prefixes.prefix_with_same_route(ip.into());
+        assert_eq!(group_prefix([192, 0, 2, 1]), None);
+        // The route to 10.0.0.0/8 may be in a table that no rule selects.
+        assert_eq!(group_prefix([10, 0, 0, 1]), None);
     }
 }

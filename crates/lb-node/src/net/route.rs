@@ -1,4 +1,4 @@
-//! Where the kernel would send a packet, and what that says about an endpoint.
+//! The result of a route lookup, and how it shows whether an endpoint is local.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -8,45 +8,46 @@ use rtnetlink::packet_route::{
     route::{RouteAddress, RouteAttribute, RouteMessage, RouteType, RouteVia},
 };
 
-/// The kernel's answer for one destination.
+/// The result of a kernel route lookup for one destination.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Route {
-    /// What happens to the packet.
+    /// The route type: local, unicast or unreachable.
     pub kind: RouteKind,
-    /// Index of the interface it leaves by; loopback for local ones.
-    pub egress: Option<u32>,
-    /// The next router; `None` where the destination is on the link.
+    /// The index of the egress interface. For a local destination this is the loopback interface.
+    pub egress_ifindex: Option<u32>,
+    /// The next-hop router, or `None` if the destination is on-link.
     pub gateway: Option<IpAddr>,
     /// The source address that the kernel would use.
     pub preferred_source: Option<IpAddr>,
 }
 
-/// What a route does with a packet.
+/// The type of a route, which determines what happens to a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RouteKind {
-    /// Delivered on this host.
+    /// The packet is delivered to this host.
     Local,
-    /// Sent on.
+    /// The packet is sent out through an interface.
     Unicast,
-    /// No route, or one that refuses (unreachable, prohibit, blackhole).
+    /// There is no route, or the route is of type unreachable, prohibit or blackhole.
     Unreachable,
-    /// Broadcast, multicast and what else there is; no endpoint is behind it.
+    /// Broadcast, multicast and all other route types, which never lead to an endpoint.
     Other,
 }
 
-/// Whether an endpoint is on this node, judged by the route to it.
+/// Whether an endpoint is on this node, judging by the route to it.
 ///
-/// `attached` are the interfaces that Naru takes packets from: what is behind one
-/// of those is on the LAN. Behind any other, an endpoint without a router in between
-/// is a pod of this node (a bridge such as cni0, or a host-side veth); behind a
-/// router it is on another node.
+/// `attached` holds the interfaces that Naru receives packets on, and an endpoint behind one of
+/// them is on the LAN. Behind any other interface, an on-link endpoint is a local pod (behind a
+/// bridge such as cni0, or a host-side veth). An endpoint behind a gateway is on another node.
 pub fn is_local_endpoint(route: &Route, attached: &BTreeSet<u32>) -> bool {
     match route.kind {
         RouteKind::Local => true,
         RouteKind::Unreachable | RouteKind::Other => false,
         RouteKind::Unicast => {
-            let by_lan = route.egress.is_some_and(|index| attached.contains(&index));
-            !by_lan && route.gateway.is_none()
+            let via_lan = route
+                .egress_ifindex
+                .is_some_and(|index| attached.contains(&index));
+            !via_lan && route.gateway.is_none()
         }
     }
 }
@@ -54,18 +55,18 @@ pub fn is_local_endpoint(route: &Route, attached: &BTreeSet<u32>) -> bool {
 // === impl Route ===
 
 impl Route {
-    /// The answer where there is none.
+    /// The result for a destination without a route.
     pub(super) const UNREACHABLE: Self = Self {
         kind: RouteKind::Unreachable,
-        egress: None,
+        egress_ifindex: None,
         gateway: None,
         preferred_source: None,
     };
 
-    /// Whether this error of the kernel is how it says "no way there": no route,
-    /// routes of type unreachable, prohibit and blackhole, in this order, and none of a family that
-    /// it does not know (`ipv6.disable=1`).
-    pub(super) fn is_refusal(errno: Errno) -> bool {
+    /// Whether a route lookup's error means that the destination is unreachable. In the order
+    /// listed, the errors stand for: no route, a route of type unreachable, prohibit or blackhole,
+    /// and an unsupported family (`ipv6.disable=1`).
+    pub(super) fn is_unreachable_errno(errno: Errno) -> bool {
         matches!(
             errno,
             Errno::ENETUNREACH
@@ -76,8 +77,8 @@ impl Route {
         )
     }
 
-    /// The question for one destination.
-    pub(super) fn request(destination: IpAddr) -> RouteMessage {
+    /// Builds the `RTM_GETROUTE` request for one destination.
+    pub(super) fn lookup_request(destination: IpAddr) -> RouteMessage {
         let mut message = RouteMessage::default();
         (
             message.header.address_family,
@@ -109,7 +110,7 @@ impl From<RouteMessage> for Route {
         };
         for attribute in message.attributes {
             match attribute {
-                RouteAttribute::Oif(index) => route.egress = Some(index),
+                RouteAttribute::Oif(index) => route.egress_ifindex = Some(index),
                 RouteAttribute::Gateway(addr) => route.gateway = to_ip(&addr),
                 // An IPv4 destination behind an IPv6 router.
                 RouteAttribute::Via(RouteVia::Inet(addr)) => route.gateway = Some(addr.into()),
@@ -135,13 +136,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn where_an_endpoint_is() {
+    fn endpoint_is_local_only_on_the_host_or_on_link_behind_an_unattached_interface() {
         let attached = BTreeSet::from([2]);
         let router = Some(IpAddr::from([192, 168, 56, 1]));
         let is_local = |kind, egress, gateway| {
             let route = Route {
                 kind,
-                egress,
+                egress_ifindex: egress,
                 gateway,
                 preferred_source: None,
             };
@@ -153,13 +154,13 @@ mod tests {
         assert!(!is_local(Unicast, Some(2), None), "a host on the LAN");
         assert!(!is_local(Unicast, Some(2), router), "a routed pod");
         assert!(!is_local(Unicast, Some(6), router), "a pod by a tunnel");
-        assert!(!is_local(Unreachable, None, None), "nowhere");
-        assert!(!is_local(Other, Some(5), None), "a group");
+        assert!(!is_local(Unreachable, None, None), "no route");
+        assert!(!is_local(Other, Some(5), None), "a multicast route");
     }
 
     #[test]
-    fn reads_the_kernel_s_answer() {
-        let mut message = Route::request(IpAddr::from([10, 244, 2, 9]));
+    fn parses_interface_gateway_and_source_from_a_route_message() {
+        let mut message = Route::lookup_request(IpAddr::from([10, 244, 2, 9]));
         message.header.kind = RouteType::Unicast;
         message.attributes.extend([
             RouteAttribute::Oif(3),
@@ -170,7 +171,7 @@ mod tests {
             Route::from(message),
             Route {
                 kind: RouteKind::Unicast,
-                egress: Some(3),
+                egress_ifindex: Some(3),
                 gateway: Some("fe80::1".parse().unwrap()),
                 preferred_source: Some(IpAddr::from([10, 0, 0, 1])),
             }

@@ -1,7 +1,7 @@
-//! Routes that were asked for, until something about the network changes.
+//! A cache of route lookups, valid until the network configuration changes.
 //!
-//! To ask the kernel takes longer than all else about an endpoint, and of thousands a change of
-//! the source leaves all but one where they are.
+//! The route lookup is the most expensive step per endpoint, and a typical update changes only one
+//! of thousands of endpoints.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,79 +12,99 @@ use std::{
 use futures_util::{StreamExt, stream};
 use ipnet::IpNet;
 
-use super::{Network, Result, Route, prefixes::Prefixes};
+use super::{NetlinkClient, Result, Route, prefixes::RoutePrefixes};
 
-/// Questions that the kernel has at a time: to wait for each answer takes longer than to find it.
-const AT_ONCE: usize = 64;
-/// For more addresses than that all routes are listed first: of those that have one way, one is asked
-/// for.
-const FEW: usize = 256;
+/// The number of concurrent route lookups. A netlink round trip takes longer than the lookup
+/// itself.
+const MAX_CONCURRENT_LOOKUPS: usize = 64;
+/// With more uncached addresses than this, all routes are dumped first, so that addresses that
+/// share a route need only one lookup.
+const MAX_INDIVIDUAL_LOOKUPS: usize = 256;
 
-/// The routes to some addresses.
+/// A cache of the kernel's routes to a set of addresses.
 #[derive(Debug, Default)]
-pub struct Routes {
-    known: BTreeMap<IpAddr, Arc<Route>>,
-    /// The same without repetition: thousands of pods are behind one router.
-    different: BTreeSet<Arc<Route>>,
+pub struct RouteCache {
+    by_destination: BTreeMap<IpAddr, Arc<Route>>,
+    /// The distinct routes, stored once each, because thousands of pods can be behind one router.
+    interned: BTreeSet<Arc<Route>>,
 }
 
-impl Routes {
-    /// Asks for those of these addresses that are not known, and forgets those to others.
+impl RouteCache {
+    /// Looks up the routes to those `addresses` that are not cached, and evicts all other
+    /// addresses.
     ///
     /// # Errors
-    /// Where the kernel does not answer about an address; what is known stays so.
-    pub async fn look_up(&mut self, network: &Network, addresses: BTreeSet<IpAddr>) -> Result<()> {
-        self.known.retain(|ip, _| addresses.contains(ip));
-        let unknown = addresses.into_iter();
-        let unknown: Vec<_> = unknown.filter(|ip| !self.known.contains_key(ip)).collect();
-        let prefixes = match unknown.len() {
-            0..=FEW => Prefixes::default(),
-            // A table of a million routes may take too long.
-            _ => network.prefixes().await.unwrap_or_default(),
+    ///
+    /// Fails if the kernel does not answer a lookup. The routes found so far stay cached.
+    pub async fn sync_addresses(
+        &mut self,
+        netlink: &NetlinkClient,
+        addresses: BTreeSet<IpAddr>,
+    ) -> Result<()> {
+        self.by_destination.retain(|ip, _| addresses.contains(ip));
+        let uncached = addresses.into_iter();
+        let uncached: Vec<_> = uncached
+            .filter(|ip| !self.by_destination.contains_key(ip))
+            .collect();
+        let prefixes = match uncached.len() {
+            0..=MAX_INDIVIDUAL_LOOKUPS => RoutePrefixes::default(),
+            // Dumping a table with a million routes may time out. Each address is then looked up
+            // separately.
+            _ => netlink.dump_route_prefixes().await.unwrap_or_default(),
         };
-        let mut alike: BTreeMap<IpNet, Vec<IpAddr>> = BTreeMap::new();
-        for ip in unknown {
-            let common = prefixes.common(ip).unwrap_or_else(|| ip.into());
-            alike.entry(common).or_default().push(ip);
+        let mut groups: BTreeMap<IpNet, Vec<IpAddr>> = BTreeMap::new();
+        for ip in uncached {
+            let prefix = prefixes
+                .prefix_with_same_route(ip)
+                .unwrap_or_else(|| ip.into());
+            groups.entry(prefix).or_default().push(ip);
         }
-        let asked = alike
+        let lookups = groups
             .into_values()
-            .filter_map(|all| Some((*all.first()?, all)));
-        let asked = asked.map(async |(one, all)| (network.route_to(one).await, all));
-        let mut answers = stream::iter(asked).buffer_unordered(AT_ONCE);
-        while let Some((route, all)) = answers.next().await {
-            let route = self.shared(route?);
-            let known = all.into_iter().map(|ip| (ip, Arc::clone(&route)));
-            self.known.extend(known);
+            .filter_map(|group| Some((*group.first()?, group)));
+        let lookups = lookups
+            .map(async |(representative, group)| (netlink.route_to(representative).await, group));
+        let mut answers = stream::iter(lookups).buffer_unordered(MAX_CONCURRENT_LOOKUPS);
+        while let Some((route, group)) = answers.next().await {
+            let route = self.intern(route?);
+            let entries = group.into_iter().map(|ip| (ip, Arc::clone(&route)));
+            self.by_destination.extend(entries);
         }
         Ok(())
     }
 
-    /// The one to this address, asked for where it is not known.
+    /// Returns the route to `ip`, looking it up if it is not cached.
     ///
     /// # Errors
-    /// Where the kernel does not answer about it.
-    pub async fn to(&mut self, network: &Network, ip: IpAddr) -> Result<Arc<Route>> {
-        if let Some(route) = self.known.get(&ip) {
+    ///
+    /// Fails if the kernel does not answer the lookup.
+    pub async fn get_or_lookup(
+        &mut self,
+        netlink: &NetlinkClient,
+        ip: IpAddr,
+    ) -> Result<Arc<Route>> {
+        if let Some(route) = self.by_destination.get(&ip) {
             return Ok(Arc::clone(route));
         }
-        let route = network.route_to(ip).await?;
-        let route = self.shared(route);
-        self.known.insert(ip, Arc::clone(&route));
+        let route = netlink.route_to(ip).await?;
+        let route = self.intern(route);
+        self.by_destination.insert(ip, Arc::clone(&route));
         Ok(route)
     }
 
-    /// Those that were looked up last.
+    /// Iterates over the cached destinations and their routes.
     pub fn iter(&self) -> impl Iterator<Item = (IpAddr, &Route)> {
-        self.known.iter().map(|(&ip, route)| (ip, &**route))
+        self.by_destination
+            .iter()
+            .map(|(&ip, route)| (ip, &**route))
     }
 
-    fn shared(&mut self, route: Route) -> Arc<Route> {
+    fn intern(&mut self, route: Route) -> Arc<Route> {
         let route = Arc::new(route);
-        match self.different.get(&route) {
-            Some(known) => Arc::clone(known),
+        match self.interned.get(&route) {
+            Some(existing) => Arc::clone(existing),
             None => {
-                self.different.insert(Arc::clone(&route));
+                self.interned.insert(Arc::clone(&route));
                 route
             }
         }

@@ -1,4 +1,4 @@
-//! What the kernel said about links and addresses at one moment. Pure data.
+//! A point-in-time snapshot of the kernel's links and addresses, as plain data.
 
 use std::{
     cmp::Reverse,
@@ -8,7 +8,7 @@ use std::{
 };
 
 use ipnet::IpNet;
-use lb_model::{DeviceFacts, Prefixes, Snat, Surroundings, prefix_of};
+use lb_model::{DeviceFacts, InterfacePrefixes, NodeFacts, Snat, ipv6_prefix};
 use rtnetlink::packet_route::{
     address::{AddressAttribute, AddressFlags, AddressMessage, AddressScope},
     link::{
@@ -21,92 +21,94 @@ use super::{Mac, NetError, Result};
 
 /// The links and addresses of this network namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Snapshot {
-    /// By interface index.
+pub struct NetworkSnapshot {
+    /// The links, keyed by interface index.
     pub links: BTreeMap<u32, Link>,
-    /// In the kernel's order, which is the order in which it prefers them.
+    /// The addresses of all links, in the kernel's order of preference.
     pub addresses: Vec<Address>,
 }
 
 /// One network interface.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Link {
-    /// Its index, unique in this namespace while it exists.
+    /// The interface index, which is unique in this namespace while the interface exists.
     pub index: u32,
-    /// Its name; may change while the index stays.
+    /// The interface name. It can change while the index stays the same.
     pub name: String,
-    /// Its Ethernet address; `None` for devices that are not Ethernet (tunnels).
+    /// The MAC address, or `None` for a device that is not Ethernet, such as a layer 3 tunnel.
     pub mac: Option<Mac>,
-    /// Largest packet in bytes, without the Ethernet header.
+    /// The MTU in bytes, excluding the Ethernet header.
     pub mtu: u32,
-    /// Set up by the administrator (IFF_UP).
+    /// Whether the interface is administratively up (IFF_UP).
     pub up: bool,
-    /// The cable is in (IFF_LOWER_UP).
+    /// Whether the interface has a carrier (IFF_LOWER_UP).
     pub carrier: bool,
-    /// How often the carrier came or went: tells a flap that was over before
-    /// anyone looked.
+    /// The number of carrier changes. It reveals a link flap that ended between two snapshots.
     pub carrier_changes: u32,
-    /// Can send to all stations (IFF_BROADCAST).
+    /// Whether the interface supports broadcast (IFF_BROADCAST).
     pub broadcast: bool,
-    /// Can send to groups of stations (IFF_MULTICAST).
+    /// Whether the interface supports multicast (IFF_MULTICAST).
     pub multicast: bool,
-    /// Does not resolve addresses (IFF_NOARP).
+    /// Whether ARP and NDP are disabled on the interface (IFF_NOARP).
     pub noarp: bool,
-    /// The loopback device.
+    /// Whether this is the loopback device.
     pub loopback: bool,
-    /// What it is made of.
+    /// The device type, such as veth, bond or bridge.
     pub kind: LinkKind,
-    /// Index of the bridge, bond or VRF that it is a port of.
+    /// The index of the bridge, bond or VRF that this interface is a port of.
     pub master: Option<u32>,
-    /// An XDP program is attached, which no other one can stand beside.
-    pub xdp: bool,
-    /// One end of a virtual cable whose other end is in another network namespace: a pod's.
-    pub to_pod: bool,
-    /// What leaves by it waits in a queue, whose order or rate somebody may count on.
-    pub queue: bool,
-    /// A VXLAN device that neither learns nor has a default remote: its peers are configured one by one.
+    /// Whether a native or generic XDP program is attached, which prevents attaching another.
+    pub has_xdp_program: bool,
+    /// Whether this is a veth whose peer is in another network namespace, usually a pod's.
+    pub is_veth_to_other_netns: bool,
+    /// Whether the interface has a qdisc other than `noqueue`, whose ordering or rate limit someone
+    /// may rely on.
+    pub has_qdisc: bool,
+    /// Whether this is a VXLAN device without learning or a default remote, so that its peers are
+    /// configured one by one.
     pub static_vxlan: bool,
 }
 
-/// What `nat` flows shall come from.
+/// The configured source addresses and ports for `nat` flows.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SnatChoice {
-    /// Addresses that are for nothing else, of the networks that they serve.
-    pub addresses: Vec<IpAddr>,
-    /// The ports of the host's own addresses that flows may take elsewhere.
-    pub ports: RangeInclusive<u16>,
+pub struct SnatConfig {
+    /// Addresses reserved for SNAT. Each is used on the interfaces whose subnet contains it.
+    pub dedicated_addresses: Vec<IpAddr>,
+    /// The ports that SNAT may use on the host's own address, on interfaces without a dedicated
+    /// address.
+    pub shared_ports: RangeInclusive<u16>,
 }
 
-impl Default for SnatChoice {
+impl Default for SnatConfig {
     fn default() -> Self {
         Self {
-            addresses: Vec::new(),
-            ports: lb_common::config::DEFAULT_SNAT_PORTS,
+            dedicated_addresses: Vec::new(),
+            shared_ports: lb_common::config::DEFAULT_SNAT_PORTS,
         }
     }
 }
 
-/// What an interface is made of, as far as that matters.
+/// The device types that Naru treats differently.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LinkKind {
-    /// A network card, or anything else.
+    /// A physical network card, or any type not listed here.
     #[default]
     Other,
-    /// One end of a virtual cable: what the other end sends may be merged from several
-    /// packets, its checksums left to a device that is not there.
+    /// One end of a veth pair. Packets from the peer may be GSO aggregates, and their checksums may
+    /// be incomplete because of checksum offload.
     Veth,
-    /// Several interfaces in the place of one.
+    /// A bond, which aggregates several interfaces.
     Bond,
-    /// Puts packets into others, which are cut where they are too large: VXLAN, Geneve.
-    Tunnel,
-    /// Has its own routes, for the interfaces that are its ports.
+    /// A VXLAN or Geneve tunnel, whose outer packets the kernel fragments if they are too large.
+    UdpTunnel,
+    /// A VRF device, which gives its ports a separate routing table.
     Vrf,
     /// A Linux bridge.
     Bridge,
-    /// Holds addresses and carries no traffic: dummy, ifb.
+    /// A dummy or ifb device, which can hold addresses but leads to no other machine.
     Dummy,
     /// A tun, tap or netkit device: a process, virtual machine or pod is at the other end.
-    Guest,
+    TapOrNetkit,
     /// Any other tunnel with an Ethernet header: gretap, ERSPAN.
     OtherTunnel,
     /// A virtual interface on top of others: VLAN, macvlan, ipvlan, team, MACsec.
@@ -116,33 +118,34 @@ pub enum LinkKind {
 /// One address of an interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Address {
-    /// Index of the interface that has it.
+    /// The index of the interface that has the address.
     pub interface: u32,
-    /// The host's own address, not the peer's.
+    /// The local address. On a point-to-point link this is not the peer's address.
     pub addr: IpAddr,
-    /// Length of the network's prefix in bits.
+    /// The prefix length of the subnet, in bits.
     pub prefix_len: u8,
-    /// Scope global: reachable from other networks, as far as the kernel knows.
+    /// Whether the address has global scope.
     pub global: bool,
-    /// Secondary (IPv4), or temporary (IPv6): a primary one is preferred.
+    /// Whether the address is secondary (IPv4) or temporary (IPv6). A primary address is preferred
+    /// as a source.
     pub secondary: bool,
-    /// May be used as the source of new flows: not deprecated, and not waiting
-    /// for or failed at duplicate address detection.
+    /// Whether the address can be the source of new flows: it is not deprecated or tentative, and
+    /// has not failed duplicate address detection.
     pub usable: bool,
-    /// When it was added, in hundredths of a second since boot.
-    pub created: u32,
+    /// The time at which the address was added, in hundredths of a second since boot.
+    pub created_centisecs: u32,
 }
 
-// === impl Snapshot ===
+// === impl NetworkSnapshot ===
 
-impl Snapshot {
-    /// Every address of the host, on whatever interface, loopback included.
+impl NetworkSnapshot {
+    /// Returns the addresses of all interfaces, including loopback.
     pub fn host_addresses(&self) -> BTreeSet<IpAddr> {
         self.addresses.iter().map(|address| address.addr).collect()
     }
 
-    /// The addresses under which others reach the host: the global ones, of these
-    /// networks where any are named.
+    /// Returns the host's global-scope addresses. If `networks` is not empty, returns only those
+    /// within it.
     pub fn global_addresses(&self, networks: &[IpNet]) -> BTreeSet<IpAddr> {
         let within =
             |addr: &IpAddr| networks.is_empty() || networks.iter().any(|net| net.contains(addr));
@@ -150,108 +153,130 @@ impl Snapshot {
         global.map(|address| address.addr).filter(within).collect()
     }
 
-    /// The first and the last address of each IPv4 network that the host is in, with what they are: no
-    /// station can have one.
-    pub fn edges(&self) -> BTreeMap<IpAddr, String> {
+    /// Returns the network and broadcast address of each IPv4 subnet of the host, each with a
+    /// message that explains why no host can use it.
+    pub fn network_and_broadcast_addresses(&self) -> BTreeMap<IpAddr, String> {
         let networks = self.addresses.iter();
-        let networks = networks.filter_map(|it| IpNet::new(it.addr, it.prefix_len).ok());
-        // RFC 3021: a network of two has two stations.
-        let networks = networks.filter(|it| it.addr().is_ipv4() && it.prefix_len() < 31);
-        let edges = networks.flat_map(|it| {
-            let network = it.trunc();
-            let named = |what| format!("it is the {what} address of {network}");
+        let networks =
+            networks.filter_map(|address| IpNet::new(address.addr, address.prefix_len).ok());
+        // In a /31 subnet both addresses are host addresses (RFC 3021).
+        let networks =
+            networks.filter(|subnet| subnet.addr().is_ipv4() && subnet.prefix_len() < 31);
+        let reserved = networks.flat_map(|subnet| {
+            let network = subnet.trunc();
+            let reason = |kind| format!("it is the {kind} address of {network}");
             [
-                (network.addr(), named("network")),
-                (network.broadcast(), named("broadcast")),
+                (network.addr(), reason("network")),
+                (network.broadcast(), reason("broadcast")),
             ]
         });
-        edges.collect()
+        reserved.collect()
     }
 
-    /// The interface's address for new outgoing flows: global and usable, a
-    /// primary one before a secondary, else the first.
-    pub fn first_global(&self, interface: u32, ipv6: bool) -> Option<IpAddr> {
+    /// Returns the interface's source address for new outgoing flows: the first usable global
+    /// address, preferring primary to secondary addresses.
+    pub fn preferred_source_address(&self, interface: u32, ipv6: bool) -> Option<IpAddr> {
         self.addresses
             .iter()
-            .filter(|a| a.interface == interface && a.addr.is_ipv6() == ipv6)
-            .filter(|a| a.global && a.usable)
-            .min_by_key(|a| a.secondary)
-            .map(|a| a.addr)
+            .filter(|address| address.interface == interface && address.addr.is_ipv6() == ipv6)
+            .filter(|address| address.global && address.usable)
+            .min_by_key(|address| address.secondary)
+            .map(|address| address.addr)
     }
 
-    /// The IPv6 prefixes of every interface. The newest that is not deprecated comes first: a router that
-    /// reboots with a new prefix often says nothing of the old one (RFC 8978).
-    pub fn prefixes(&self) -> Prefixes {
-        let names = self.links.values().map(|it| (it.name.clone(), Vec::new()));
-        let mut all: Prefixes = names.collect();
-        let mut addresses: Vec<_> = self.addresses.iter().filter(|it| it.global).collect();
-        let local = |ip| prefix_of(ip).is_some_and(|it| it.is_unique_local());
-        addresses.sort_by_key(|it| {
+    /// Returns the IPv6 prefixes of every interface. The newest prefix that is not deprecated comes
+    /// first, because a router that reboots with a new prefix often does not withdraw the old one
+    /// (RFC 8978).
+    pub fn ipv6_prefixes(&self) -> InterfacePrefixes {
+        let names = self
+            .links
+            .values()
+            .map(|link| (link.name.clone(), Vec::new()));
+        let mut by_interface: InterfacePrefixes = names.collect();
+        let mut addresses: Vec<_> = self
+            .addresses
+            .iter()
+            .filter(|address| address.global)
+            .collect();
+        let is_unique_local = |ip| ipv6_prefix(ip).is_some_and(|prefix| prefix.is_unique_local());
+        addresses.sort_by_key(|address| {
             (
-                local(it.addr),
-                !it.usable,
-                it.secondary,
-                Reverse(it.created),
+                is_unique_local(address.addr),
+                !address.usable,
+                address.secondary,
+                Reverse(address.created_centisecs),
             )
         });
         for address in addresses {
-            if let Some(prefix) = prefix_of(address.addr)
+            if let Some(prefix) = ipv6_prefix(address.addr)
                 && let Some(link) = self.links.get(&address.interface)
-                && let Some(known) = all.get_mut(&link.name).filter(|it| !it.contains(&prefix))
+                && let Some(prefixes) = by_interface
+                    .get_mut(&link.name)
+                    .filter(|prefixes| !prefixes.contains(&prefix))
             {
-                known.push(prefix);
+                prefixes.push(prefix);
             }
         }
-        all
+        by_interface
     }
 
-    /// The VRFs by name, each with where it is reached: of each family one address on each interface.
-    pub fn vrfs(&self) -> BTreeMap<String, Vec<(u32, IpAddr)>> {
-        let vrfs = self.links.values().filter(|it| it.kind == LinkKind::Vrf);
+    /// Returns the addresses of each VRF, by name, as (interface index, address). Each interface
+    /// contributes at most one address per family.
+    pub fn vrf_addresses(&self) -> BTreeMap<String, Vec<(u32, IpAddr)>> {
+        let vrfs = self
+            .links
+            .values()
+            .filter(|link| link.kind == LinkKind::Vrf);
         let vrfs = vrfs.map(|vrf| {
-            let within = |it: &&Link| it.index == vrf.index || it.master == Some(vrf.index);
-            let within = self.links.values().filter(within).map(|it| it.index);
-            (vrf.name.clone(), self.reached(within))
+            let is_member =
+                |link: &&Link| link.index == vrf.index || link.master == Some(vrf.index);
+            let members = self.links.values().filter(is_member).map(|link| link.index);
+            (vrf.name.clone(), self.preferred_addresses(members))
         });
         vrfs.collect()
     }
 
-    /// Where the host is reached by these interfaces: of each family one address on each.
-    pub fn reached(&self, interfaces: impl Iterator<Item = u32>) -> Vec<(u32, IpAddr)> {
+    /// Returns the preferred IPv4 and IPv6 address of each of `interfaces`, as (interface index,
+    /// address).
+    pub fn preferred_addresses(&self, interfaces: impl Iterator<Item = u32>) -> Vec<(u32, IpAddr)> {
         let addresses = interfaces.flat_map(|index| {
-            let of = move |ipv6| Some((index, self.first_global(index, ipv6)?));
-            [of(false), of(true)]
+            let for_family = move |ipv6| Some((index, self.preferred_source_address(index, ipv6)?));
+            [for_family(false), for_family(true)]
         });
         addresses.flatten().collect()
     }
 
-    /// The source of `nat` flows that leave by an interface: a dedicated address of a
-    /// network that the interface is in, else its own.
-    fn snat(&self, interface: u32, ipv6: bool, choice: &SnatChoice) -> Option<Snat> {
-        let on_link = |ip: &&IpAddr| ip.is_ipv6() == ipv6 && self.on_link(interface, **ip);
-        let dedicated = choice.addresses.iter().find(on_link);
+    /// Returns the SNAT source for flows that leave through an interface: a dedicated address in
+    /// one of its subnets, or else its own address.
+    fn select_snat_source(&self, interface: u32, ipv6: bool, config: &SnatConfig) -> Option<Snat> {
+        let on_link = |ip: &&IpAddr| ip.is_ipv6() == ipv6 && self.is_on_link(interface, **ip);
+        let dedicated = config.dedicated_addresses.iter().find(on_link);
         match dedicated {
             Some(&addr) => Some(Snat::dedicated(addr)),
             None => {
-                let addr = self.first_global(interface, ipv6)?;
-                Some(Snat::shared(addr, choice.ports.clone()))
+                let addr = self.preferred_source_address(interface, ipv6)?;
+                Some(Snat::shared(addr, config.shared_ports.clone()))
             }
         }
     }
 
-    /// Whether an address is of a network that the interface is in.
-    pub fn on_link(&self, interface: u32, ip: IpAddr) -> bool {
-        let mut own = self.addresses.iter().filter(|it| it.interface == interface);
-        own.any(|it| {
-            let net = IpNet::new(it.addr, it.prefix_len);
-            it.global && net.is_ok_and(|net| net.contains(&ip))
+    /// Whether `ip` is in one of the interface's global subnets.
+    pub fn is_on_link(&self, interface: u32, ip: IpAddr) -> bool {
+        let mut addresses = self
+            .addresses
+            .iter()
+            .filter(|address| address.interface == interface);
+        addresses.any(|address| {
+            let net = IpNet::new(address.addr, address.prefix_len);
+            address.global && net.is_ok_and(|net| net.contains(&ip))
         })
     }
 
-    /// The interface of that name.
+    /// Returns the interface called `name`.
     ///
     /// # Errors
-    /// [`NetError::NoSuchInterface`], which names those that there are.
+    ///
+    /// Returns [`NetError::NoSuchInterface`], which lists the existing interfaces.
     pub fn link_named(&self, name: &str) -> Result<&Link> {
         self.links
             .values()
@@ -262,18 +287,18 @@ impl Snapshot {
             })
     }
 
-    /// What `compile` needs to know of this node.
+    /// Builds the facts about this node that `compile` needs.
     ///
-    /// `attached` has the interfaces that Naru is attached to, with whether XDP may
-    /// redirect to each; those that are gone by now are left out. Which of the
-    /// endpoints are local is told by [`super::is_local_endpoint`].
-    pub fn surroundings(
+    /// `attached` maps each interface that Naru is attached to, to whether XDP may redirect to it.
+    /// Interfaces that no longer exist are skipped. The caller determines `local_endpoints` with
+    /// [`super::is_local_endpoint`].
+    pub fn build_node_facts(
         &self,
         node: &str,
         attached: &BTreeMap<u32, bool>,
         local_endpoints: BTreeSet<IpAddr>,
-        snat: &SnatChoice,
-    ) -> Surroundings {
+        snat: &SnatConfig,
+    ) -> NodeFacts {
         let devices = attached
             .iter()
             .filter_map(|(&index, &xdp_redirect)| {
@@ -281,20 +306,20 @@ impl Snapshot {
                 let facts = DeviceFacts {
                     name: link.name.clone(),
                     mac: link.mac.map_or([0; 6], |mac| mac.0),
-                    snat_v4: self.snat(index, false, snat),
-                    snat_v6: self.snat(index, true, snat),
+                    snat_v4: self.select_snat_source(index, false, snat),
+                    snat_v6: self.select_snat_source(index, true, snat),
                     xdp_redirect,
-                    tunnel: link.kind == LinkKind::Tunnel,
+                    is_tunnel: link.kind == LinkKind::UdpTunnel,
                 };
                 Some((index, facts))
             })
             .collect();
-        Surroundings {
-            node: node.to_owned(),
+        NodeFacts {
+            node_name: node.to_owned(),
             host_addresses: self.host_addresses(),
-            local_endpoints,
+            local_endpoint_ips: local_endpoints,
             devices,
-            ..Surroundings::default()
+            ..NodeFacts::default()
         }
     }
 }
@@ -315,19 +340,21 @@ impl From<LinkMessage> for Link {
             ..Self::default()
         };
         let ethernet = message.header.link_layer_type == LinkLayerType::Ether;
-        let mut elsewhere = false;
+        let mut peer_in_other_netns = false;
         for attribute in message.attributes {
             match attribute {
-                LinkAttribute::LinkNetNsId(_) => elsewhere = true,
-                LinkAttribute::Qdisc(name) => link.queue = name != "noqueue",
+                LinkAttribute::LinkNetNsId(_) => peer_in_other_netns = true,
+                LinkAttribute::Qdisc(name) => link.has_qdisc = name != "noqueue",
                 LinkAttribute::IfName(name) => link.name = name,
                 LinkAttribute::Mtu(mtu) => link.mtu = mtu,
                 LinkAttribute::Controller(index) if index != 0 => link.master = Some(index),
                 LinkAttribute::LinkInfo(infos) => {
-                    link.kind = LinkKind::of(&infos);
+                    link.kind = LinkKind::from_link_info(&infos);
                     link.static_vxlan = infos.iter().any(is_static_vxlan);
                 }
-                LinkAttribute::Xdp(facts) => link.xdp = facts.iter().any(is_occupied),
+                LinkAttribute::Xdp(attributes) => {
+                    link.has_xdp_program = attributes.iter().any(is_xdp_hook_occupied)
+                }
                 LinkAttribute::CarrierChanges(count) => link.carrier_changes = count,
                 LinkAttribute::Address(bytes) if ethernet => {
                     link.mac = <[u8; 6]>::try_from(bytes).ok().map(Mac);
@@ -335,7 +362,7 @@ impl From<LinkMessage> for Link {
                 _ => {}
             }
         }
-        link.to_pod = elsewhere && link.kind == LinkKind::Veth;
+        link.is_veth_to_other_netns = peer_in_other_netns && link.kind == LinkKind::Veth;
         link
     }
 }
@@ -352,16 +379,17 @@ fn is_static_vxlan(info: &LinkInfo) -> bool {
     })
 }
 
-/// Whether a program runs in the driver or in the receive path; one in the card leaves room.
-fn is_occupied(fact: &LinkXdp) -> bool {
+/// Whether a native or generic XDP program is attached. A program offloaded to the card does not
+/// block these hooks.
+fn is_xdp_hook_occupied(attribute: &LinkXdp) -> bool {
     use XdpAttached::{Hardware, None};
-    matches!(fact, LinkXdp::Attached(mode) if !matches!(mode, None | Hardware))
+    matches!(attribute, LinkXdp::Attached(mode) if !matches!(mode, None | Hardware))
 }
 
 // === impl LinkKind ===
 
 impl LinkKind {
-    fn of(infos: &[LinkInfo]) -> Self {
+    fn from_link_info(infos: &[LinkInfo]) -> Self {
         let kind = infos.iter().find_map(|info| match info {
             LinkInfo::Kind(kind) => Some(kind),
             _ => None,
@@ -369,11 +397,11 @@ impl LinkKind {
         match kind {
             Some(InfoKind::Veth) => Self::Veth,
             Some(InfoKind::Bond) => Self::Bond,
-            Some(InfoKind::Vxlan | InfoKind::Geneve) => Self::Tunnel,
+            Some(InfoKind::Vxlan | InfoKind::Geneve) => Self::UdpTunnel,
             Some(InfoKind::Vrf) => Self::Vrf,
             Some(InfoKind::Bridge) => Self::Bridge,
             Some(InfoKind::Dummy | InfoKind::Ifb) => Self::Dummy,
-            Some(InfoKind::Tun | InfoKind::Netkit) => Self::Guest,
+            Some(InfoKind::Tun | InfoKind::Netkit) => Self::TapOrNetkit,
             Some(InfoKind::GreTap | InfoKind::GreTap6 | InfoKind::ErSpan | InfoKind::Ip6ErSpan) => {
                 Self::OtherTunnel
             }
@@ -392,32 +420,33 @@ impl LinkKind {
 // === impl Address ===
 
 impl Address {
-    /// `None` for entries that carry no address of the host.
+    /// Parses an address message. Returns `None` if it contains no address.
     pub(super) fn from_message(message: &AddressMessage) -> Option<Self> {
         let header = &message.header;
-        let (mut local, mut peer, mut wide, mut created) = (None, None, None, 0);
+        let (mut local, mut peer, mut extended_flags, mut created) = (None, None, None, 0);
         for attribute in &message.attributes {
             match attribute {
                 AddressAttribute::Local(addr) => local = Some(*addr),
                 AddressAttribute::Address(addr) => peer = Some(*addr),
-                AddressAttribute::Flags(flags) => wide = Some(*flags),
+                AddressAttribute::Flags(flags) => extended_flags = Some(*flags),
                 AddressAttribute::CacheInfo(times) => created = times.cstamp,
                 _ => {}
             }
         }
-        // The header has room for the first eight flags only, all that matter here.
-        let flags = wide.unwrap_or(AddressFlags::from_bits_retain(header.flags.bits().into()));
+        // The header holds only the first eight flags, which include all that are used here.
+        let flags =
+            extended_flags.unwrap_or(AddressFlags::from_bits_retain(header.flags.bits().into()));
         let unusable = AddressFlags::Deprecated | AddressFlags::Tentative | AddressFlags::Dadfailed;
         Some(Self {
             interface: header.index,
-            // IFA_ADDRESS is the other end on point-to-point links; IPv6 has no
-            // IFA_LOCAL elsewhere.
+            // On point-to-point links IFA_ADDRESS is the peer's address. On other links IPv6 has no
+            // IFA_LOCAL.
             addr: local.or(peer)?,
             prefix_len: header.prefix_len,
             global: header.scope == AddressScope::Universe,
             secondary: flags.contains(AddressFlags::Secondary),
             usable: !flags.intersects(unusable),
-            created,
+            created_centisecs: created,
         })
     }
 }

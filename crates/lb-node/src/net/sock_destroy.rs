@@ -1,9 +1,9 @@
-//! Destroying sockets of the node's processes and pods (`SOCK_DESTROY` of sock_diag(7)), in
-//! whichever network namespace they are.
+//! Destroys sockets of the node's processes and pods in any network namespace, with `SOCK_DESTROY`
+//! of sock_diag(7).
 //!
-//! A UDP socket that is connected keeps its address whatever becomes of who had it. One
-//! that is destroyed tells its owner so, who then makes another one: by ECONNABORTED where
-//! he waits for an answer, by EDESTADDRREQ where he sends.
+//! A connected UDP socket keeps its peer address even after that backend is gone. Destroying the
+//! socket makes its owner open a new one: a pending receive fails with ECONNABORTED, and a send
+//! fails with EDESTADDRREQ.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,47 +31,47 @@ use rtnetlink::{
     sys::{Socket, SocketAddr as NetlinkAddr, protocols::NETLINK_SOCK_DIAG},
 };
 
-/// Connected UDP sockets: the kernel's number of each (`SO_COOKIE`), which no other socket
-/// of any namespace has, and whom it is connected to.
-pub type Connected = BTreeSet<(u64, SocketAddr)>;
+/// A set of connected UDP sockets, as (socket cookie, peer address). The cookie (`SO_COOKIE`) is
+/// unique across all network namespaces.
+pub type ConnectedUdpSockets = BTreeSet<(u64, SocketAddr)>;
 
-/// Destroys those of `sockets` that still are, and gives how many those were. Blocks.
+/// Destroys those of `sockets` that still exist, and returns their number. This call blocks.
 ///
-/// Enters the network namespace of every process that /proc shows, on a thread of its
-/// own, which takes `CAP_SYS_ADMIN`.
+/// A separate thread enters the network namespace of every process in /proc, which needs
+/// `CAP_SYS_ADMIN`.
 ///
 /// # Errors
-/// Where a namespace cannot be entered, or the kernel does not destroy sockets
-/// (`CONFIG_INET_DIAG_DESTROY`).
-pub fn destroy(sockets: &Connected) -> io::Result<usize> {
+///
+/// Fails if a namespace cannot be entered, or if the kernel lacks `CONFIG_INET_DIAG_DESTROY`.
+pub fn destroy_udp_sockets(sockets: &ConnectedUdpSockets) -> io::Result<usize> {
     if sockets.is_empty() {
         return Ok(0);
     }
-    let all = || -> io::Result<usize> {
-        let counts = namespaces()?.into_iter().map(|path| {
-            // Who has ended meanwhile has no sockets.
+    let destroy_in_all_namespaces = || -> io::Result<usize> {
+        let counts = list_network_namespaces()?.into_iter().map(|path| {
+            // A process that has exited in the meantime has no sockets.
             let Ok(namespace) = File::open(path) else {
                 return Ok(0);
             };
             setns(namespace, CloneFlags::CLONE_NEWNET)?;
-            destroy_here(sockets)
+            destroy_in_current_namespace(sockets)
         });
-        // All are tried, whatever became of the first.
+        // Try every namespace, even if an earlier one failed.
         let counts: Vec<io::Result<usize>> = counts.collect();
         counts.into_iter().sum()
     };
     thread::scope(|scope| {
-        let ended = scope.spawn(all).join();
-        ended.unwrap_or_else(|_| Err(io::Error::other("the thread panicked")))
+        let joined = scope.spawn(destroy_in_all_namespaces).join();
+        joined.unwrap_or_else(|_| Err(io::Error::other("the thread panicked")))
     })
 }
 
-/// The network namespaces that processes are in, each once.
-fn namespaces() -> io::Result<Vec<PathBuf>> {
+/// Returns one path for each network namespace that contains a process.
+fn list_network_namespaces() -> io::Result<Vec<PathBuf>> {
     let mut found = BTreeMap::new();
     for entry in fs::read_dir("/proc")? {
         let path = entry?.path().join("ns/net");
-        // An error: it is no process, or none any more.
+        // An error means that the entry is not a process, or that the process has exited.
         if let Ok(file) = fs::metadata(&path) {
             found.entry(file.ino()).or_insert(path);
         }
@@ -79,28 +79,28 @@ fn namespaces() -> io::Result<Vec<PathBuf>> {
     Ok(found.into_values().collect())
 }
 
-fn destroy_here(sockets: &Connected) -> io::Result<usize> {
+fn destroy_in_current_namespace(sockets: &ConnectedUdpSockets) -> io::Result<usize> {
     let mut destroyed = 0;
-    for (family, any) in [
+    for (family, wildcard_id) in [
         (AF_INET, SocketId::new_v4()),
         (AF_INET6, SocketId::new_v6()),
     ] {
-        for id in connected(family, any)? {
-            // A socket of IPv6 names addresses of IPv4 in its own way.
+        for id in list_connected_udp_sockets(family, wildcard_id)? {
+            // An IPv6 socket reports an IPv4 peer as an IPv4-mapped address.
             let peer = id.destination_address.to_canonical();
             let peer = SocketAddr::new(peer, id.destination_port);
-            if sockets.contains(&(number(id.cookie), peer)) {
-                destroyed += usize::from(destroy_one(family, id)?);
+            if sockets.contains(&(cookie_to_u64(id.cookie), peer)) {
+                destroyed += usize::from(destroy_socket(family, id)?);
             }
         }
     }
     Ok(destroyed)
 }
 
-/// The connected UDP sockets of this namespace.
-fn connected(family: u8, any: SocketId) -> io::Result<Vec<SocketId>> {
-    let request = SockDiagMessage::InetRequest(request(family, any));
-    let answers = ask(NLM_F_REQUEST | NLM_F_DUMP, request)?;
+/// Lists the connected UDP sockets of the current network namespace.
+fn list_connected_udp_sockets(family: u8, wildcard_id: SocketId) -> io::Result<Vec<SocketId>> {
+    let request = SockDiagMessage::InetRequest(udp_diag_request(family, wildcard_id));
+    let answers = query_sock_diag(NLM_F_REQUEST | NLM_F_DUMP, request)?;
     let ids = answers.into_iter().filter_map(|answer| match answer {
         SockDiagMessage::InetResponse(response) => Some(response.header.socket_id),
         _ => None,
@@ -108,18 +108,18 @@ fn connected(family: u8, any: SocketId) -> io::Result<Vec<SocketId>> {
     Ok(ids.collect())
 }
 
-/// Whether the socket was there to be destroyed.
-fn destroy_one(family: u8, id: SocketId) -> io::Result<bool> {
-    let request = SockDiagMessage::InetRequest(request(family, id));
-    match ask(NLM_F_REQUEST | NLM_F_ACK, SockDiagDestroy::new(request)) {
+/// Destroys one socket. Returns `false` if it no longer exists.
+fn destroy_socket(family: u8, id: SocketId) -> io::Result<bool> {
+    let request = SockDiagMessage::InetRequest(udp_diag_request(family, id));
+    match query_sock_diag(NLM_F_REQUEST | NLM_F_ACK, SockDiagDestroy::new(request)) {
         Ok(_) => Ok(true),
-        // Closed by its owner, or for another peer by now.
+        // The socket was closed, or is now connected to another peer.
         Err(error) if error.raw_os_error() == Some(Errno::ENOENT as i32) => Ok(false),
         Err(error) => Err(error),
     }
 }
 
-fn request(family: u8, socket_id: SocketId) -> InetRequest {
+fn udp_diag_request(family: u8, socket_id: SocketId) -> InetRequest {
     InetRequest {
         family,
         protocol: IPPROTO_UDP,
@@ -129,15 +129,15 @@ fn request(family: u8, socket_id: SocketId) -> InetRequest {
     }
 }
 
-/// A cookie is two words, the lower one first.
-fn number(cookie: [u8; 8]) -> u64 {
+/// Converts a sock_diag cookie to a number. The cookie is two 32-bit words, low word first.
+fn cookie_to_u64(cookie: [u8; 8]) -> u64 {
     let [a, b, c, d, e, f, g, h] = cookie;
     let (low, high) = ([a, b, c, d], [e, f, g, h]);
     u64::from(u32::from_ne_bytes(low)) | u64::from(u32::from_ne_bytes(high)) << 32
 }
 
-/// Sends a message and gathers the answers to it.
-pub(super) fn ask<M>(flags: u16, message: M) -> io::Result<Vec<SockDiagMessage>>
+/// Sends a sock_diag request and collects all responses.
+pub(super) fn query_sock_diag<M>(flags: u16, message: M) -> io::Result<Vec<SockDiagMessage>>
 where
     M: NetlinkSerializable + NetlinkDeserializable + Into<NetlinkPayload<M>>,
 {

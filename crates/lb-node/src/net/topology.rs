@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use super::snapshot::{Link, LinkKind, Snapshot};
+use super::snapshot::{Link, LinkKind, NetworkSnapshot};
 
 /// Dummy interfaces on which an IPVS proxy (kube-proxy, kube-router) puts every Service address, so
 /// that the kernel delivers their packets to IPVS. These addresses do not belong to the node.
@@ -17,7 +17,7 @@ impl Link {
     /// Whether the interface encapsulates its packets, at layer 2 or 3.
     pub fn is_tunnel(&self) -> bool {
         let layer_3 = self.mac.is_none() && !self.loopback;
-        layer_3 || matches!(self.kind, LinkKind::Tunnel | LinkKind::OtherTunnel)
+        layer_3 || matches!(self.kind, LinkKind::UdpTunnel | LinkKind::OtherTunnel)
     }
 
     /// Whether the interface can neither receive from nor send to anything but this host.
@@ -31,7 +31,7 @@ impl Link {
     }
 }
 
-impl Snapshot {
+impl NetworkSnapshot {
     /// Removes the Service addresses of an IPVS proxy, which are not addresses of the node.
     pub(super) fn without_ipvs_addresses(mut self) -> Self {
         let links = &self.links;
@@ -50,23 +50,23 @@ impl Snapshot {
             .filter(|subnet| subnet.prefix_len() < subnet.max_prefix_len())
     }
 
-    /// Whether other machines are behind an interface. `via_gateway` says that the route in question has
-    /// a next hop there.
+    /// Whether other machines are behind an interface. `via_gateway` is true if the route being
+    /// checked has a gateway on this interface.
     ///
-    /// A veth or tap can be either a container's uplink or the host side of a pod. The host side of a pod
-    /// has a host route or a point-to-point subnet, and no gateway behind it.
+    /// A veth or tap can be either a container's uplink or the host side of a pod. The host side of
+    /// a pod has a host route or a point-to-point subnet, and no gateway behind it.
     pub fn leads_off_host(&self, link: &Link, via_gateway: bool) -> bool {
         let is_shared =
             |subnet: IpNet| subnet.max_prefix_len() - subnet.prefix_len() > POINT_TO_POINT_BITS;
         match link.kind {
             _ if link.is_host_only() => false,
             // Both ends are in this namespace, as with cilium_host.
-            LinkKind::Veth if !link.to_pod => false,
-            LinkKind::Veth | LinkKind::Guest if link.mac.is_some() => {
+            LinkKind::Veth if !link.is_veth_to_other_netns => false,
+            LinkKind::Veth | LinkKind::TapOrNetkit if link.mac.is_some() => {
                 via_gateway || self.subnets(link.index).any(is_shared)
             }
             LinkKind::Bridge => self.links.values().any(|port| {
-                let is_local = matches!(port.kind, LinkKind::Veth | LinkKind::Guest);
+                let is_local = matches!(port.kind, LinkKind::Veth | LinkKind::TapOrNetkit);
                 port.master == Some(link.index) && !is_local && !port.is_host_only()
             }),
             _ => true,
@@ -97,12 +97,12 @@ mod tests {
             index: INDEX,
             kind,
             mac: Some(Mac([2, 0, 0, 0, 0, 1])),
-            to_pod: kind == LinkKind::Veth,
+            is_veth_to_other_netns: kind == LinkKind::Veth,
             ..Link::default()
         }
     }
 
-    fn snapshot(links: &[Link], addresses: &[&str]) -> Snapshot {
+    fn snapshot(links: &[Link], addresses: &[&str]) -> NetworkSnapshot {
         let addresses = addresses.iter().map(|text| {
             let subnet: IpNet = text.parse().unwrap();
             Address {
@@ -112,10 +112,10 @@ mod tests {
                 global: true,
                 secondary: false,
                 usable: true,
-                created: 0,
+                created_centisecs: 0,
             }
         });
-        Snapshot {
+        NetworkSnapshot {
             links: links
                 .iter()
                 .map(|link| (link.index, link.clone()))
@@ -135,10 +135,10 @@ mod tests {
         assert!(leads(&["fd00::1/64"], false));
         assert!(leads(&[], true));
         let internal = Link {
-            to_pod: false,
+            is_veth_to_other_netns: false,
             ..veth.clone()
         };
-        assert!(!Snapshot::default().leads_off_host(&internal, true));
+        assert!(!NetworkSnapshot::default().leads_off_host(&internal, true));
     }
 
     #[test]
@@ -152,18 +152,18 @@ mod tests {
             };
             snapshot(&[port], &["10.244.0.1/24"]).leads_off_host(&bridge, false)
         };
-        for kind in [LinkKind::Veth, LinkKind::Guest, LinkKind::Dummy] {
+        for kind in [LinkKind::Veth, LinkKind::TapOrNetkit, LinkKind::Dummy] {
             assert!(!with_port(kind), "{kind:?}");
         }
-        for kind in [LinkKind::Other, LinkKind::Bond, LinkKind::Tunnel] {
+        for kind in [LinkKind::Other, LinkKind::Bond, LinkKind::UdpTunnel] {
             assert!(with_port(kind), "{kind:?}");
         }
     }
 
     #[test]
     fn layer_3_tunnels_lead_off_the_host_and_dummies_do_not() {
-        let empty = Snapshot::default();
-        for kind in [LinkKind::Other, LinkKind::Guest] {
+        let empty = NetworkSnapshot::default();
+        for kind in [LinkKind::Other, LinkKind::TapOrNetkit] {
             let tunnel = Link {
                 mac: None,
                 ..link(kind)

@@ -1,8 +1,9 @@
-//! Round trips: whether what clients send to a VIP reaches a backend, and the answer the client.
+//! Path probes: synthetic TCP SYNs that check whether a client's packets to a VIP reach a backend,
+//! and whether the replies come back.
 //!
-//! The program's twin tells what becomes of a packet up to where the stack takes over. Here one goes all
-//! the way: it comes in by the interface that clients come by (see [`lb_common::trip`]), through the
-//! host's firewall to the backend, and its answer back to where it would leave for the client.
+//! The dry-run program follows a packet only until the network stack takes over. A path probe
+//! covers the whole path. It enters through the interface that clients use and passes the host's
+//! firewall to the backend. The reply is followed to the point where it would leave for the client.
 
 mod firewall;
 mod packet;
@@ -21,188 +22,208 @@ use lb_common::{Addr, FlowState, Port, Protocol, Tuple};
 use socket2::{Domain, Socket, Type};
 
 use self::{
-    packet::{Packet, Sender},
-    tap::Tap,
+    packet::{ProbeSegment, ProbeSender},
+    tap::ProbeCapture,
 };
-use crate::{datapath::Records, net::Mac};
+use crate::{datapath::FlowTables, net::Mac};
 
-/// How long an answer may take.
-const PATIENCE: Duration = Duration::from_millis(400);
-/// Between looks for answers.
-const LOOK: Duration = Duration::from_millis(10);
+/// The time to wait for a reply.
+const REPLY_TIMEOUT: Duration = Duration::from_millis(400);
+/// The interval between checks for replies.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// One to a VIP and back.
+/// A synthetic TCP SYN that tests the path from a client to a VIP and back.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Trip {
-    /// The interface that it comes in by: index, name and link address.
+pub struct PathProbe {
+    /// The interface that the probe enters through, as (index, name, MAC address).
     pub interface: (u32, String, Mac),
-    /// A station on the LAN there, in whose name it goes. It hears nothing of that.
+    /// The IP and MAC address of the neighbour that the probe uses as its source. No packet is sent
+    /// to this neighbour.
     pub client: (IpAddr, Mac),
-    /// That one's port, from 1 to [`lb_common::trip::LAST_PORT`]: others may lead to other backends.
-    pub port: u16,
-    /// Where to, over TCP.
+    /// The source port, from 1 to `LAST_PORT`. Different ports may select different backends.
+    pub source_port: u16,
+    /// The VIP and TCP port that the probe is sent to.
     pub frontend: SocketAddr,
 }
 
-/// How one went.
+/// The result of a path probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
-    /// The answer of this backend came back.
-    Works(SocketAddr),
-    /// It tells nothing: no backend answers, or not by this node.
-    Unknown,
-    /// This backend answers the host, and yet not a client.
+pub enum ProbeOutcome {
+    /// The reply from this backend came back.
+    Succeeded(SocketAddr),
+    /// The probe proves nothing: no backend answers, or the replies do not pass through this node.
+    Inconclusive,
+    /// The backend answers the host itself, but the probe or its reply was lost.
     Lost {
-        /// The backend.
+        /// The backend that the probe was sent to.
         backend: SocketAddr,
-        /// Where the packet or its answer was seen last.
-        after: Seen,
-        /// What drops it there, if the host's firewall tells.
-        by: Option<String>,
+        /// The last point at which the probe or its reply was seen.
+        last_seen: LastSeen,
+        /// A description of the firewall rule that drops the packet, if it could be identified.
+        dropped_by: Option<String>,
     },
 }
 
-/// Where a packet or its answer was seen last.
+/// The last point on the path at which a probe or its reply was seen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Seen {
-    /// Where it came in.
-    Arriving,
-    /// On its way to the backend.
-    SentOn,
-    /// The answer, where that came in from the backend.
-    Answered,
-    /// The answer, leaving by the interface of this index, which the program is not attached to.
-    LeavingBy(u32),
+pub enum LastSeen {
+    /// The probe arrived on the ingress interface.
+    ProbeArrived,
+    /// The probe was forwarded towards the backend.
+    ProbeForwarded,
+    /// The backend's reply arrived at this host.
+    ReplyArrived,
+    /// The reply left through the interface with this index, which the kernel program is not
+    /// attached to.
+    ReplyLeftVia(u32),
 }
 
-/// Makes these trips, which takes about a second. Blocks, and belongs into the agent's network
-/// namespace.
+/// Sends the probes and returns the outcome of each. Blocks for about a second, and must run in the
+/// agent's network namespace.
 ///
 /// # Errors
-/// Where nothing can be sent by an interface.
-pub fn make(trips: &[Trip], records: &Arc<Records>) -> io::Result<Vec<Outcome>> {
+///
+/// Fails if packets cannot be sent on an interface.
+pub fn run_probes(
+    probes: &[PathProbe],
+    flow_table: &Arc<FlowTables>,
+) -> io::Result<Vec<ProbeOutcome>> {
     let mut senders = BTreeMap::new();
-    for (index, name, _) in trips.iter().map(|it| &it.interface) {
+    for (index, name, _) in probes.iter().map(|probe| &probe.interface) {
         if !senders.contains_key(index) {
-            senders.insert(*index, Sender::open(name, *index)?);
+            senders.insert(*index, ProbeSender::open(name, *index)?);
         }
     }
-    let send = |trip: &Trip, packet| senders[&trip.interface.0].send(trip, packet);
-    let all: Vec<&Trip> = trips.iter().collect();
-    for trip in &all {
-        send(trip, Packet::Opening)?;
+    let send = |probe: &PathProbe, packet| senders[&probe.interface.0].send(probe, packet);
+    let all_probes: Vec<&PathProbe> = probes.iter().collect();
+    for probe in &all_probes {
+        send(probe, ProbeSegment::Syn)?;
     }
-    let silent = wait(&all, records, || Ok(()))?;
-    let mut seen = BTreeMap::new();
-    if !silent.is_empty() {
-        let mut tap = Tap::open()?;
-        for trip in &silent {
-            send(trip, Packet::Opening)?;
+    let unanswered = wait_for_replies(&all_probes, flow_table, || Ok(()))?;
+    let mut last_seen_by_tuple = BTreeMap::new();
+    if !unanswered.is_empty() {
+        let mut tap = ProbeCapture::open()?;
+        for probe in &unanswered {
+            send(probe, ProbeSegment::Syn)?;
         }
-        let still = wait(&silent, records, || tap.read())?;
-        for trip in still {
-            seen.insert(trip.tuple(), tap.last(trip, answer(trip, records)));
+        let still_unanswered = wait_for_replies(&unanswered, flow_table, || tap.read_pending())?;
+        for probe in still_unanswered {
+            last_seen_by_tuple.insert(
+                probe.tuple(),
+                tap.last_seen(probe, reply_tuple(probe, flow_table)),
+            );
         }
     }
-    let backend = |trip| answer(trip, records).map(|it| socket(it.src, it.src_port));
-    let doubted = trips.iter().filter(|it| seen.contains_key(&it.tuple()));
-    let answering = answering(doubted.filter_map(backend).collect());
-    let outcomes = trips.iter().map(|trip| {
-        let outcome = match (backend(trip), seen.get(&trip.tuple())) {
-            (Some(backend), None) => Outcome::Works(backend),
-            (Some(backend), Some(&after)) if answering.contains(&backend) => {
-                let here = matches!(after, Seen::Arriving | Seen::Answered);
-                let again = || send(trip, Packet::Opening);
-                let by = here.then(|| firewall::culprit(trip.frontend.is_ipv6(), again));
-                let by = by.transpose().unwrap_or_else(|error| {
+    let backend =
+        |probe| reply_tuple(probe, flow_table).map(|reply| socket_addr(reply.src, reply.src_port));
+    let failed_probes = probes
+        .iter()
+        .filter(|probe| last_seen_by_tuple.contains_key(&probe.tuple()));
+    let responsive = find_responsive_servers(failed_probes.filter_map(backend).collect());
+    let outcomes = probes.iter().map(|probe| {
+        let outcome = match (backend(probe), last_seen_by_tuple.get(&probe.tuple())) {
+            (Some(backend), None) => ProbeOutcome::Succeeded(backend),
+            (Some(backend), Some(&last_seen)) if responsive.contains(&backend) => {
+                let lost_on_this_host =
+                    matches!(last_seen, LastSeen::ProbeArrived | LastSeen::ReplyArrived);
+                let resend = || send(probe, ProbeSegment::Syn);
+                let dropped_by = lost_on_this_host
+                    .then(|| firewall::find_dropping_rule(probe.frontend.is_ipv6(), resend));
+                let dropped_by = dropped_by.transpose().unwrap_or_else(|error| {
                     tracing::debug!("asking the firewall what drops packets: {error}");
                     None
                 });
-                let by = by.flatten();
-                Outcome::Lost { backend, after, by }
+                let dropped_by = dropped_by.flatten();
+                ProbeOutcome::Lost {
+                    backend,
+                    last_seen,
+                    dropped_by,
+                }
             }
-            _ => Outcome::Unknown,
+            _ => ProbeOutcome::Inconclusive,
         };
-        // Its backend keeps nothing of it.
-        send(trip, Packet::Ending)?;
+        // Reset the connection, so that the backend keeps no state for it.
+        send(probe, ProbeSegment::Rst)?;
         Ok(outcome)
     });
     outcomes.collect()
 }
 
-/// Waits for the answers, with something to do meanwhile; gives the trips without one.
-fn wait<'a>(
-    trips: &[&'a Trip],
-    records: &Records,
-    mut meanwhile: impl FnMut() -> io::Result<()>,
-) -> io::Result<Vec<&'a Trip>> {
-    let began = Instant::now();
-    let mut silent = trips.to_vec();
-    while !silent.is_empty() && began.elapsed() < PATIENCE {
-        sleep(LOOK);
-        meanwhile()?;
-        silent.retain(|trip| {
-            let record = records.get(&trip.tuple());
-            !record.is_some_and(|it| it.flow.state.has(FlowState::REPLIED))
+/// Waits for the replies, calling `on_poll` at each poll interval. Returns the probes that got no
+/// reply.
+fn wait_for_replies<'a>(
+    probes: &[&'a PathProbe],
+    flow_table: &FlowTables,
+    mut on_poll: impl FnMut() -> io::Result<()>,
+) -> io::Result<Vec<&'a PathProbe>> {
+    let start = Instant::now();
+    let mut unanswered = probes.to_vec();
+    while !unanswered.is_empty() && start.elapsed() < REPLY_TIMEOUT {
+        sleep(POLL_INTERVAL);
+        on_poll()?;
+        unanswered.retain(|probe| {
+            let entry = flow_table.get(&probe.tuple());
+            !entry.is_some_and(|entry| entry.flow.state.contains(FlowState::REPLIED))
         });
     }
-    Ok(silent)
+    Ok(unanswered)
 }
 
-/// What a trip's backend answers by, if that comes by this node.
-fn answer(trip: &Trip, records: &Records) -> Option<Tuple> {
-    records.get(&trip.tuple())?.reply
+/// Returns the tuple of the backend's reply to a probe, if replies pass through this node.
+fn reply_tuple(probe: &PathProbe, flow_table: &FlowTables) -> Option<Tuple> {
+    flow_table.get(&probe.tuple())?.reply_tuple
 }
 
-fn socket(addr: Addr, port: Port) -> SocketAddr {
+fn socket_addr(addr: Addr, port: Port) -> SocketAddr {
     SocketAddr::new(addr.to_ip(), port.get())
 }
 
-/// Which of these servers answer the host itself, be it that they refuse.
-fn answering(servers: BTreeSet<SocketAddr>) -> BTreeSet<SocketAddr> {
-    let refuses = |error: &io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
-    let mut answering = BTreeSet::new();
-    let mut asked = Vec::new();
+/// Returns the servers that answer a TCP connection attempt from the host itself. A refusal counts
+/// as an answer.
+fn find_responsive_servers(servers: BTreeSet<SocketAddr>) -> BTreeSet<SocketAddr> {
+    let is_refused = |error: &io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
+    let mut responsive = BTreeSet::new();
+    let mut pending = Vec::new();
     for server in servers {
-        let ask = || {
+        let start_connect = || {
             let socket = Socket::new(Domain::for_address(server), Type::STREAM, None)?;
             socket.set_nonblocking(true)?;
             Ok((socket.connect(&server.into()), socket))
         };
-        match ask() {
-            Ok((Err(error), _)) if refuses(&error) => {
-                answering.insert(server);
+        match start_connect() {
+            Ok((Err(error), _)) if is_refused(&error) => {
+                responsive.insert(server);
             }
-            Ok((_, socket)) => asked.push((server, socket)),
+            Ok((_, socket)) => pending.push((server, socket)),
             Err(error) => {
                 let error: io::Error = error;
                 tracing::debug!("asking {server} whether it answers: {error}");
             }
         }
     }
-    let began = Instant::now();
-    while !asked.is_empty() && began.elapsed() < PATIENCE {
-        sleep(LOOK);
-        asked.retain(|(server, socket)| {
-            let refused = matches!(socket.take_error(), Ok(Some(error)) if refuses(&error));
-            let answers = refused || socket.peer_addr().is_ok();
-            if answers {
-                answering.insert(*server);
+    let start = Instant::now();
+    while !pending.is_empty() && start.elapsed() < REPLY_TIMEOUT {
+        sleep(POLL_INTERVAL);
+        pending.retain(|(server, socket)| {
+            let refused = matches!(socket.take_error(), Ok(Some(error)) if is_refused(&error));
+            let has_answered = refused || socket.peer_addr().is_ok();
+            if has_answered {
+                responsive.insert(*server);
             }
-            !answers
+            !has_answered
         });
     }
-    answering
+    responsive
 }
 
-impl Trip {
-    /// Its packets, as the client's.
+impl PathProbe {
+    /// Returns the tuple of the probe's packets, from the client to the frontend.
     fn tuple(&self) -> Tuple {
-        let (to, port) = (self.frontend.ip(), self.frontend.port());
+        let (vip, port) = (self.frontend.ip(), self.frontend.port());
         Tuple::new(
             self.client.0.into(),
-            Port::new(self.port),
-            to.into(),
+            Port::new(self.source_port),
+            vip.into(),
             Port::new(port),
             Protocol::Tcp as u8,
         )

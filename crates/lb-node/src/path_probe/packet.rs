@@ -1,55 +1,61 @@
-//! The packets of a trip, as they are sent.
+//! Builds and sends the packets of a path probe.
 
 use std::{io, net::IpAddr};
 
 use etherparse::{PacketBuilder, TcpHeader};
 use lb_common::path_probe::ETHER_TYPE;
 
-use super::Trip;
+use super::PathProbe;
 use crate::announce::LinkSocket;
 
-/// The client's first sequence number.
-const FIRST: u32 = 0x6e61_7275;
-/// Where a frame's EtherType stands.
-const AT: usize = 12;
+/// The initial sequence number of a probe's SYN.
+const INITIAL_SEQUENCE_NUMBER: u32 = 0x6e61_7275;
+/// The offset of the EtherType in an Ethernet frame.
+const ETHER_TYPE_OFFSET: usize = 12;
 
-/// What the client sends.
+/// The kind of TCP segment that a probe sends.
 #[derive(Clone, Copy)]
-pub(super) enum Packet {
-    /// SYN.
-    Opening,
-    /// RST, as of one who has changed its mind.
-    Ending,
+pub(super) enum ProbeSegment {
+    /// The SYN that starts the probe.
+    Syn,
+    /// The RST that aborts the half-open connection after the probe.
+    Rst,
 }
 
-/// Sends by one interface.
-pub(super) struct Sender(LinkSocket);
+/// Sends probe packets on one interface.
+pub(super) struct ProbeSender(LinkSocket);
 
-impl Sender {
+impl ProbeSender {
     pub(super) fn open(name: &str, index: u32) -> io::Result<Self> {
-        LinkSocket::sender(name, index).map(Self)
+        LinkSocket::open_send_only(name, index).map(Self)
     }
 
-    pub(super) fn send(&self, trip: &Trip, packet: Packet) -> io::Result<()> {
-        match self.0.send(&frame(trip, packet)?) {
-            // It counts as lost, and the next one tells more.
+    pub(super) fn send(&self, probe: &PathProbe, packet: ProbeSegment) -> io::Result<()> {
+        match self.0.send(&build_frame(probe, packet)?) {
+            // If the queue is full, the probe counts as lost, and a later probe tests the path
+            // again.
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(()),
             sent => sent,
         }
     }
 }
 
-fn frame(trip: &Trip, packet: Packet) -> io::Result<Vec<u8>> {
-    let link = PacketBuilder::ethernet2(trip.client.1.0, trip.interface.2.0);
-    let network = match (trip.client.0, trip.frontend.ip()) {
+fn build_frame(probe: &PathProbe, packet: ProbeSegment) -> io::Result<Vec<u8>> {
+    let link = PacketBuilder::ethernet2(probe.client.1.0, probe.interface.2.0);
+    let network = match (probe.client.0, probe.frontend.ip()) {
         (IpAddr::V4(from), IpAddr::V4(to)) => link.ipv4(from.octets(), to.octets(), 64),
         (IpAddr::V6(from), IpAddr::V6(to)) => link.ipv6(from.octets(), to.octets(), 64),
         _ => return Err(io::ErrorKind::InvalidInput.into()),
     };
-    let mut header = TcpHeader::new(trip.port, trip.frontend.port(), FIRST, 1024);
+    let mut header = TcpHeader::new(
+        probe.source_port,
+        probe.frontend.port(),
+        INITIAL_SEQUENCE_NUMBER,
+        1024,
+    );
     match packet {
-        Packet::Opening => header.syn = true,
-        Packet::Ending => {
+        ProbeSegment::Syn => header.syn = true,
+        ProbeSegment::Rst => {
             header.sequence_number += 1;
             header.rst = true;
         }
@@ -57,6 +63,6 @@ fn frame(trip: &Trip, packet: Packet) -> io::Result<Vec<u8>> {
     let segment = network.tcp_header(header);
     let mut frame = Vec::with_capacity(segment.size(0));
     segment.write(&mut frame, &[]).map_err(io::Error::other)?;
-    frame[AT..AT + 2].copy_from_slice(&ETHER_TYPE.to_be_bytes());
+    frame[ETHER_TYPE_OFFSET..ETHER_TYPE_OFFSET + 2].copy_from_slice(&ETHER_TYPE.to_be_bytes());
     Ok(frame)
 }

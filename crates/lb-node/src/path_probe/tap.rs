@@ -1,4 +1,4 @@
-//! What the host does with packets of trips, as interfaces see it.
+//! Captures the packets of path probes on all interfaces, to find out where they get lost.
 
 use std::{
     io,
@@ -11,33 +11,33 @@ use lb_common::{Tuple, path_probe::LAST_PORT};
 use nix::sys::socket::{LinkAddr, recvfrom};
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 
-use super::{Seen, Trip, socket};
+use super::{LastSeen, PathProbe, socket_addr};
 
-/// ETH_P_ALL of packet(7).
-const ALL: u16 = 3;
-/// PACKET_OUTGOING of packet(7).
-const OUTGOING: u8 = 4;
-/// Both headers, with room for options.
-const HEADERS: usize = 256;
+/// The protocol of packet(7) that matches all frames.
+const ETH_P_ALL: u16 = 3;
+/// The packet type of packet(7) for frames that this host sends.
+const PACKET_OUTGOING: u8 = 4;
+/// The number of bytes captured per packet: enough for the IP and TCP headers with options.
+const CAPTURE_LEN: usize = 256;
 
-/// Hears of all interfaces what has a port of trips at one end.
-pub(super) struct Tap {
+/// Captures, on all interfaces, the TCP packets whose source or destination port is a probe port.
+pub(super) struct ProbeCapture {
     socket: Socket,
-    packets: Vec<Packet>,
+    packets: Vec<CapturedPacket>,
 }
 
-struct Packet {
-    from: SocketAddr,
-    to: SocketAddr,
-    /// The interface that it left by.
-    left_by: Option<u32>,
+struct CapturedPacket {
+    source: SocketAddr,
+    destination: SocketAddr,
+    /// The index of the egress interface, or `None` for a received packet.
+    egress_ifindex: Option<u32>,
 }
 
-impl Tap {
+impl ProbeCapture {
     pub(super) fn open() -> io::Result<Self> {
-        let protocol = Protocol::from(i32::from(ALL.to_be()));
+        let protocol = Protocol::from(i32::from(ETH_P_ALL.to_be()));
         let socket = Socket::new(Domain::PACKET, Type::DGRAM, Some(protocol))?;
-        socket.attach_filter(&filter())?;
+        socket.attach_filter(&probe_port_filter())?;
         socket.set_nonblocking(true)?;
         Ok(Self {
             socket,
@@ -45,51 +45,57 @@ impl Tap {
         })
     }
 
-    /// Takes in what has come.
-    pub(super) fn read(&mut self) -> io::Result<()> {
-        let mut buffer = [0; HEADERS];
+    /// Reads all packets that are queued on the socket, without blocking.
+    pub(super) fn read_pending(&mut self) -> io::Result<()> {
+        let mut buffer = [0; CAPTURE_LEN];
         loop {
-            let (length, at) = match recvfrom::<LinkAddr>(self.socket.as_raw_fd(), &mut buffer) {
-                Ok(received) => received,
-                Err(error) => {
-                    let error = io::Error::from(error);
-                    return match error.kind() {
-                        io::ErrorKind::WouldBlock => Ok(()),
-                        _ => Err(error),
-                    };
-                }
-            };
-            let packet = at.and_then(|at| Packet::read(&buffer[..length], &at));
+            let (length, link_addr) =
+                match recvfrom::<LinkAddr>(self.socket.as_raw_fd(), &mut buffer) {
+                    Ok(received) => received,
+                    Err(error) => {
+                        let error = io::Error::from(error);
+                        return match error.kind() {
+                            io::ErrorKind::WouldBlock => Ok(()),
+                            _ => Err(error),
+                        };
+                    }
+                };
+            let packet = link_addr
+                .and_then(|link_addr| CapturedPacket::parse(&buffer[..length], &link_addr));
             self.packets.extend(packet);
         }
     }
 
-    /// Where a trip's packet or its `answer` was seen last.
-    pub(super) fn last(&self, trip: &Trip, answer: Option<Tuple>) -> Seen {
-        let Some(answer) = answer else {
-            return Seen::Arriving;
+    /// Returns the last point at which a probe or its `reply` was captured.
+    pub(super) fn last_seen(&self, probe: &PathProbe, reply: Option<Tuple>) -> LastSeen {
+        let Some(reply) = reply else {
+            return LastSeen::ProbeArrived;
         };
-        let backend = socket(answer.src, answer.src_port);
-        let client = socket(answer.dst, answer.dst_port);
-        if client.ip() != trip.client.0 {
-            // By `nat` it leaves past the host's firewall.
-            return Seen::SentOn;
+        let backend = socket_addr(reply.src, reply.src_port);
+        let client = socket_addr(reply.dst, reply.dst_port);
+        if client.ip() != probe.client.0 {
+            // In `nat` mode the packet bypasses the host's firewall when it leaves.
+            return LastSeen::ProbeForwarded;
         }
         let seen = self.packets.iter().filter_map(|packet| {
-            if (packet.from, packet.to) == (client, backend) {
-                packet.left_by.map(|_| Seen::SentOn)
-            } else if (packet.from, packet.to) == (backend, client) {
-                Some(packet.left_by.map_or(Seen::Answered, Seen::LeavingBy))
+            if (packet.source, packet.destination) == (client, backend) {
+                packet.egress_ifindex.map(|_| LastSeen::ProbeForwarded)
+            } else if (packet.source, packet.destination) == (backend, client) {
+                Some(
+                    packet
+                        .egress_ifindex
+                        .map_or(LastSeen::ReplyArrived, LastSeen::ReplyLeftVia),
+                )
             } else {
                 None
             }
         });
-        seen.max().unwrap_or(Seen::Arriving)
+        seen.max().unwrap_or(LastSeen::ProbeArrived)
     }
 }
 
-impl Packet {
-    fn read(bytes: &[u8], at: &LinkAddr) -> Option<Self> {
+impl CapturedPacket {
+    fn parse(bytes: &[u8], link_addr: &LinkAddr) -> Option<Self> {
         let headers = PacketHeaders::from_ip_slice(bytes).ok()?;
         let (from, to): (IpAddr, IpAddr) = match headers.net? {
             NetHeaders::Ipv4(ip, _) => (ip.source.into(), ip.destination.into()),
@@ -100,43 +106,45 @@ impl Packet {
             return None;
         };
         Some(Self {
-            from: SocketAddr::new(from, tcp.source_port),
-            to: SocketAddr::new(to, tcp.destination_port),
-            left_by: (at.pkttype() == OUTGOING).then_some(at.ifindex() as u32),
+            source: SocketAddr::new(from, tcp.source_port),
+            destination: SocketAddr::new(to, tcp.destination_port),
+            egress_ifindex: (link_addr.pkttype() == PACKET_OUTGOING)
+                .then_some(link_addr.ifindex() as u32),
         })
     }
 }
 
-/// TCP without options in the network header, from or to a port of trips.
-fn filter() -> [SockFilter; 17] {
-    // Classic BPF, as in bpf_common.h: load a byte or half a word at an offset, compare, return.
-    const BYTE: u16 = 0x30;
-    const HALF: u16 = 0x28;
-    const EQUAL: u16 = 0x15;
-    const ABOVE: u16 = 0x25;
-    const SHIFT: u16 = 0x74;
+/// Returns a socket filter that accepts TCP packets from or to a probe port. It assumes that there
+/// are no IP options or extension headers.
+fn probe_port_filter() -> [SockFilter; 17] {
+    // Classic BPF opcodes, from bpf_common.h.
+    const LOAD_BYTE: u16 = 0x30;
+    const LOAD_HALF_WORD: u16 = 0x28;
+    const JUMP_IF_EQUAL: u16 = 0x15;
+    const JUMP_IF_GREATER: u16 = 0x25;
+    const SHIFT_RIGHT: u16 = 0x74;
     const RETURN: u16 = 0x06;
     let last = u32::from(LAST_PORT);
     let op = |code, yes, no, k| SockFilter::new(code, yes, no, k);
     [
-        op(BYTE, 0, 0, 0),
-        op(SHIFT, 0, 0, 4),
-        op(EQUAL, 0, 6, 4),
-        // IPv4: protocol, source, destination.
-        op(BYTE, 0, 0, 9),
-        op(EQUAL, 0, 10, 6),
-        op(HALF, 0, 0, 20),
-        op(ABOVE, 0, 9, last),
-        op(HALF, 0, 0, 22),
-        op(ABOVE, 6, 7, last),
-        // IPv6.
-        op(BYTE, 0, 0, 6),
-        op(EQUAL, 0, 4, 6),
-        op(HALF, 0, 0, 40),
-        op(ABOVE, 0, 3, last),
-        op(HALF, 0, 0, 42),
-        op(ABOVE, 0, 1, last),
+        op(LOAD_BYTE, 0, 0, 0),
+        op(SHIFT_RIGHT, 0, 0, 4),
+        op(JUMP_IF_EQUAL, 0, 6, 4),
+        // IPv4: check the protocol, the source port and the destination port.
+        op(LOAD_BYTE, 0, 0, 9),
+        op(JUMP_IF_EQUAL, 0, 10, 6),
+        op(LOAD_HALF_WORD, 0, 0, 20),
+        op(JUMP_IF_GREATER, 0, 9, last),
+        op(LOAD_HALF_WORD, 0, 0, 22),
+        op(JUMP_IF_GREATER, 6, 7, last),
+        // IPv6: the same checks.
+        op(LOAD_BYTE, 0, 0, 6),
+        op(JUMP_IF_EQUAL, 0, 4, 6),
+        op(LOAD_HALF_WORD, 0, 0, 40),
+        op(JUMP_IF_GREATER, 0, 3, last),
+        op(LOAD_HALF_WORD, 0, 0, 42),
+        op(JUMP_IF_GREATER, 0, 1, last),
         op(RETURN, 0, 0, 0),
-        op(RETURN, 0, 0, HEADERS as u32),
+        op(RETURN, 0, 0, CAPTURE_LEN as u32),
     ]
 }

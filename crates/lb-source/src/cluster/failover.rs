@@ -1,9 +1,9 @@
-//! Reaches the API server when its configured address does not answer.
+//! Fails over to the API servers' endpoint addresses when the configured address does not respond.
 //!
-//! A pod is given the cluster IP of the Service `default/kubernetes`. Without kube-proxy that
-//! address works only once the agent has read the Services. The agent therefore stores the API
-//! servers' own addresses, and tries them as well. Every address has to present a certificate for
-//! the configured name before it gets a request.
+//! A pod is given the cluster IP of the Service `default/kubernetes`. Without kube-proxy, that
+//! address works only after the agent has read the Services. The agent therefore saves the API
+//! servers' own addresses and tries them as well. Every address must present a certificate for the
+//! configured name before it receives a request.
 
 use std::{
     collections::BTreeSet,
@@ -32,32 +32,36 @@ use tokio::{
 
 use crate::{state_file, tcp_table};
 
-/// Name of the file in the state directory.
-const FILE: &str = "api-servers.json";
-/// Head start of each address before the next one (RFC 8305, section 5).
-const STAGGER: Duration = Duration::from_millis(250);
-/// Time limit for finding an address that answers.
-const SELECTION: Duration = Duration::from_secs(4);
-/// API server ports of kubeadm and most others, k3s's local balancer, minikube and MicroK8s.
-const USUAL_PORTS: [u16; 4] = [6443, 6444, 8443, 16443];
+/// Name of the file in the state directory that holds the saved API server addresses.
+const ADDRESS_FILE: &str = "api-servers.json";
+/// Delay between connection attempts to successive addresses (Happy Eyeballs, RFC 8305, section 5).
+const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
+/// Time limit for an API server address to respond to a probe request.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
+/// API server ports used by kubeadm and most distributions, k3s's local load balancer, minikube and
+/// MicroK8s.
+const COMMON_API_PORTS: [u16; 4] = [6443, 6444, 8443, 16443];
 
-/// The contents of [`FILE`].
+/// The API server addresses saved in [`ADDRESS_FILE`].
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-struct Stored {
+struct SavedAddresses {
     addresses: BTreeSet<SocketAddr>,
 }
 
-struct Failover {
+struct FailoverClient {
     config: Config,
-    configured: Client,
-    file: PathBuf,
-    /// The client that requests use until one of them fails.
-    selected: Mutex<Option<Arc<Client>>>,
+    configured_client: Client,
+    address_file: PathBuf,
+    /// The client that all requests use until one of them fails.
+    active_client: Mutex<Option<Arc<Client>>>,
 }
 
-/// Builds a client that falls back to the addresses stored in `state_dir`.
-pub(super) fn client(config: Config, state_dir: Option<&Path>) -> kube::Result<Client> {
+/// Builds a client that fails over to the API server addresses saved in `state_dir`.
+pub(super) fn build_failover_client(
+    config: Config,
+    state_dir: Option<&Path>,
+) -> kube::Result<Client> {
     let configured = Client::try_from(config.clone())?;
     // Only a verified certificate proves that another address is the same server.
     let verified = config.cluster_url.scheme_str() == Some("https") && !config.accept_invalid_certs;
@@ -65,64 +69,68 @@ pub(super) fn client(config: Config, state_dir: Option<&Path>) -> kube::Result<C
         return Ok(configured);
     };
     let namespace = config.default_namespace.clone();
-    let failover = Arc::new(Failover {
+    let failover = Arc::new(FailoverClient {
         config,
-        configured,
-        file: state_dir.join(FILE),
-        selected: Mutex::default(),
+        configured_client: configured,
+        address_file: state_dir.join(ADDRESS_FILE),
+        active_client: Mutex::default(),
     });
     let service = tower::service_fn(move |request| Arc::clone(&failover).send(request));
     Ok(Client::new(service, namespace))
 }
 
-impl Failover {
+impl FailoverClient {
     async fn send(self: Arc<Self>, request: Request<Body>) -> kube::Result<Response<Body>> {
         let client = {
-            let mut selected = self.selected.lock().await;
+            let mut selected = self.active_client.lock().await;
             match &*selected {
                 Some(client) => Arc::clone(client),
-                None => Arc::clone(selected.insert(Arc::new(self.select().await))),
+                None => Arc::clone(selected.insert(Arc::new(self.select_client().await))),
             }
         };
         let response = client.send(request).await;
         if response.is_err() {
-            let mut selected = self.selected.lock().await;
+            let mut selected = self.active_client.lock().await;
             selected.take_if(|selected| Arc::ptr_eq(selected, &client));
         }
         response
     }
 
-    /// Returns the first client that gets an answer. If none does, returns the configured one, whose
-    /// error the caller then reports.
-    async fn select(&self) -> Client {
-        let alternatives = self.list_alternatives().await;
+    /// Returns the first client whose server responds. If none does, returns the configured client,
+    /// whose error the caller then reports.
+    async fn select_client(&self) -> Client {
+        let alternatives = self.list_fallback_addresses().await;
         if alternatives.is_empty() {
-            return self.configured.clone();
+            return self.configured_client.clone();
         }
         let addresses = [None].into_iter().chain(alternatives.into_iter().map(Some));
         let mut attempts = FuturesUnordered::new();
         for (rank, address) in (0..).zip(addresses) {
-            attempts.push(self.attempt(address, STAGGER * rank));
+            attempts.push(self.probe_address(address, ATTEMPT_DELAY * rank));
         }
-        while let Ok(Some(attempt)) = timeout(SELECTION, attempts.next()).await {
+        while let Ok(Some(attempt)) = timeout(PROBE_TIMEOUT, attempts.next()).await {
             if let Some(client) = attempt {
                 return client;
             }
         }
-        self.configured.clone()
+        self.configured_client.clone()
     }
 
-    /// Returns a client for `address`, or for the configured one, if a server answers there.
-    async fn attempt(&self, address: Option<SocketAddr>, delay: Duration) -> Option<Client> {
+    /// Waits for `delay`, then probes `address` (the configured address if `None`). Returns a
+    /// client if the server responds.
+    async fn probe_address(&self, address: Option<SocketAddr>, delay: Duration) -> Option<Client> {
         sleep(delay).await;
         let client = match address {
             Some(address) => self.build_client(address)?,
-            None => self.configured.clone(),
+            None => self.configured_client.clone(),
         };
         let request = Request::get("/version").body(Body::empty()).ok()?;
-        let response = timeout(SELECTION, client.send(request)).await.ok()?;
+        let response = timeout(PROBE_TIMEOUT, client.send(request)).await.ok()?;
         if let Err(error) = response {
-            tracing::debug!("API server at {address:?}: {}", super::causes(&error));
+            tracing::debug!(
+                "API server at {address:?}: {}",
+                super::format_kube_error(&error)
+            );
             return None;
         }
         if let Some(address) = address {
@@ -144,22 +152,22 @@ impl Failover {
         host.trim_matches(['[', ']'])
     }
 
-    /// Lists the stored addresses. In a pod, adds the servers that this node is connected to on an
-    /// API server's port: on a first start the kubelet's connection is the only clue.
-    async fn list_alternatives(&self) -> Vec<SocketAddr> {
+    /// Lists the saved addresses. In a pod, adds the peers of this node's TCP connections to common
+    /// API server ports: on the first start, only the kubelet's connection reveals the address.
+    async fn list_fallback_addresses(&self) -> Vec<SocketAddr> {
         let in_pod =
             env::var("KUBERNETES_SERVICE_HOST").is_ok_and(|host| host == self.configured_host());
-        let file = self.file.clone();
+        let file = self.address_file.clone();
         let listed = spawn_blocking(move || {
-            let stored: Stored = state_file::load(&file).unwrap_or_default();
+            let stored: SavedAddresses = state_file::load(&file).unwrap_or_default();
             let mut connected = BTreeSet::new();
             if in_pod {
-                match tcp_table::peers() {
+                match tcp_table::established_peers() {
                     Ok(peers) => connected.extend(peers),
                     Err(error) => tracing::warn!("listing this node's connections: {error}"),
                 }
             }
-            connected.retain(|peer| USUAL_PORTS.contains(&peer.port()));
+            connected.retain(|peer| COMMON_API_PORTS.contains(&peer.port()));
             let mut connected: Vec<_> = connected.difference(&stored.addresses).copied().collect();
             connected.sort_by_key(SocketAddr::port);
             stored.addresses.into_iter().chain(connected).collect()
@@ -168,27 +176,28 @@ impl Failover {
     }
 }
 
-/// Keeps the API servers' addresses in `state_dir` up to date. Never returns.
-pub(super) async fn store_addresses(client: Client, state_dir: &Path) {
+/// Watches the API servers' endpoint addresses and saves them in `state_dir`. Never returns.
+pub(super) async fn save_api_server_addresses(client: Client, state_dir: &Path) {
     let slices = Api::<EndpointSlice>::namespaced(client, "default");
     let config = watcher::Config::default().fields("metadata.name=kubernetes");
-    let events = watcher(slices, config.timeout(super::watches::WATCH));
+    let events = watcher(slices, config.timeout(super::watches::WATCH_TIMEOUT_SECS));
     let mut slices = pin!(events.default_backoff().applied_objects());
     while let Some(slice) = slices.next().await {
-        // The watch of all EndpointSlices meets the same errors, and reports them.
+        // The watch on all EndpointSlices gets the same errors and reports them.
         let Ok(slice) = slice else { continue };
         let addresses = slice_addresses(&slice);
-        // A single API server removes its endpoint while it restarts.
+        // A single API server removes its endpoint while it restarts. Keep the saved address.
         if addresses.is_empty() {
             continue;
         }
-        let file = state_dir.join(FILE);
-        let saved = spawn_blocking(move || state_file::save(&file, &Stored { addresses })).await;
+        let file = state_dir.join(ADDRESS_FILE);
+        let saved =
+            spawn_blocking(move || state_file::save(&file, &SavedAddresses { addresses })).await;
         if let Err(error) = saved.map_err(io::Error::other).flatten() {
             tracing::warn!(
                 "{}: {error}; after a reboot without kube-proxy the agent may not find the API \
                  server; make --state-dir writable",
-                state_dir.join(FILE).display()
+                state_dir.join(ADDRESS_FILE).display()
             );
         }
     }
@@ -213,7 +222,7 @@ mod tests {
     #[test]
     fn golden_state_file_survives_a_round_trip() {
         let golden = include_str!("../../../../tests/formats/api-servers.json");
-        let parsed: Stored = serde_json::from_str(golden).unwrap();
+        let parsed: SavedAddresses = serde_json::from_str(golden).unwrap();
         let expected: serde_json::Value = serde_json::from_str(golden).unwrap();
         assert_eq!(serde_json::to_value(parsed).unwrap(), expected);
     }

@@ -1,24 +1,25 @@
-//! What went wrong with a request to the API server, in words.
+//! Formats errors from Kubernetes API requests for messages.
 
 use kube::core::Status;
 
-/// Characters of an error that are told; a proxy may answer with a page.
-const MOST_SAID: usize = 300;
+/// Maximum length of an error message in characters. A proxy may respond with a whole HTML page.
+const MAX_MESSAGE_CHARS: usize = 300;
 
-/// An error of a request and all its causes, in one line: by itself, it does not name them.
-pub fn causes(error: &kube::Error) -> String {
+/// Formats an API error with its chain of causes on one line. Its `Display` output omits the
+/// causes.
+pub fn format_kube_error(error: &kube::Error) -> String {
     if let kube::Error::Api(status) = error {
-        return answer(status);
+        return format_status(status);
     }
-    one_line(&lb_model::causes(error))
+    truncate_to_one_line(&lb_model::format_error_chain(error))
 }
 
-/// What the API server has answered.
-pub(super) fn answer(status: &Status) -> String {
-    one_line(&format!("{} {}", status.code, status.message))
+/// Formats the status code and message of an API server response.
+pub(super) fn format_status(status: &Status) -> String {
+    truncate_to_one_line(&format!("{} {}", status.code, status.message))
 }
 
-fn one_line(text: &str) -> String {
+fn truncate_to_one_line(text: &str) -> String {
     let words: Vec<&str> = text.split_whitespace().collect();
-    words.join(" ").chars().take(MOST_SAID).collect()
+    words.join(" ").chars().take(MAX_MESSAGE_CHARS).collect()
 }

@@ -1,11 +1,10 @@
-//! A cluster's API server as the source: its Services, EndpointSlices, Nodes and Namespaces, and
-//! the kinds of MetalLB and of the Gateway API where they are installed.
+//! The Kubernetes API as a source. Watches Services, EndpointSlices, Nodes and Namespaces, and the
+//! MetalLB and Gateway API resources if their CRDs are installed.
 //!
-//! Watches tell of every change; what they have told is put together and worked out as a whole, as
-//! a directory of manifests is. Where a directory with a mistake is refused whole, a cluster has
-//! many authors: an object that is not valid counts as it was when it was last, or not at all, and
-//! all others go on (see [`kept`]). An API server that is away changes nothing: what it said last
-//! stays in force, and a note says so.
+//! Watch events update an object store, whose contents are translated in the same way as a manifest
+//! directory. A cluster has many users, so one invalid object must not block the rest: it falls
+//! back to its last valid version or is ignored (see [`store`]). While the API server is
+//! unreachable, the last known state stays applied and a warning is reported.
 
 mod failover;
 mod kube_error;
@@ -27,189 +26,220 @@ use tokio::{
     time::{Instant, sleep, sleep_until, timeout_at},
 };
 
-pub use self::kube_error::causes;
-use self::{store::Kept, watches::Change};
+pub use self::kube_error::format_kube_error;
+use self::{store::ObjectStore, watches::StoreChange};
 use super::{
-    Loaded, News, Outcome, PATIENCE, Problem, Rejected,
-    gateway::Plan,
-    kubernetes::{self, Sourced, Terms, same},
+    LoadResult, LoadedSource, MAX_DEBOUNCE, Problem, RejectedSource, SourceUpdate,
+    gateway::GatewayPlan,
+    kubernetes::{self, Sourced, TranslateOptions, all_ptr_eq},
     metallb::types::{IpAddressPool, L2Advertisement},
 };
 
-/// How long the first complete answer may take; what has failed by then is told.
-const FIRST_ANSWER: Duration = Duration::from_secs(10);
-/// How long after one change the next one of a burst may come: objects come as a whole, unlike a
-/// file that is being written.
-const GATHERING: Duration = Duration::from_millis(2);
-/// After so long a file that says how to reach it is read again, where it could not be.
-const AGAIN: Duration = Duration::from_secs(5);
-/// How long a connection to the API server may take.
-const CONNECT: Duration = Duration::from_secs(5);
-/// How long it may be silent. A watch ends sooner, and is begun anew.
-const SILENCE: Duration = Duration::from_secs(30);
+/// Time limit for the initial list of all kinds. Kinds that are not listed by then are reported as
+/// errors.
+const INITIAL_SYNC_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time to wait for the next watch event of a burst. It can be short because objects arrive
+/// complete, unlike a file that is being written.
+const QUIET_PERIOD: Duration = Duration::from_millis(2);
+/// Delay before retrying after the kubeconfig could not be loaded.
+const KUBECONFIG_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// Timeout for connecting to the API server.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Read timeout for API server connections. Watches time out and restart before it expires.
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How to reach a cluster.
+/// Settings for connecting to a Kubernetes API server and selecting the Services to handle.
 #[derive(Clone, Debug, Default)]
-pub struct Cluster {
-    /// As `kubectl` is told; none: `KUBECONFIG`, `~/.kube/config`, or what a pod finds.
+pub struct KubeSource {
+    /// Path of the kubeconfig file. If `None`, uses `KUBECONFIG`, `~/.kube/config` or the
+    /// in-cluster configuration.
     pub kubeconfig: Option<PathBuf>,
-    /// See [`Terms::class`].
-    pub class: Option<String>,
-    /// The current value of [`Terms::beside_kube_proxy`]; none: always false.
+    /// The `loadBalancerClass` of the Services to handle. See
+    /// [`TranslateOptions::load_balancer_class`].
+    pub load_balancer_class: Option<String>,
+    /// Publishes whether cluster IPs and node ports are left to kube-proxy. `None` means that they
+    /// never are.
     pub beside_kube_proxy: Option<watch::Receiver<bool>>,
-    /// The directory that stores the API servers' own addresses; none: only the configured address
-    /// is used.
+    /// The directory in which the API servers' endpoint addresses are saved for failover. If
+    /// `None`, only the configured address is used.
     pub state_dir: Option<PathBuf>,
 }
 
-/// What there is in a cluster, and what that comes to.
+/// The cluster objects that the controller needs, and the desired state translated from them.
 #[derive(Clone, Debug)]
-pub struct Scene {
-    /// What is wanted.
-    pub outcome: Outcome,
-    /// All Services as they are, with what was written into them.
+pub struct ClusterSnapshot {
+    /// The desired state, or the reason why it could not be loaded.
+    pub load_result: LoadResult,
+    /// The current version of every Service, including its status.
     pub services: Vec<Arc<Sourced<Service>>>,
-    /// All pools as they are.
+    /// The current version of every IPAddressPool, including invalid ones.
     pub pools: Vec<Arc<Sourced<IpAddressPool>>>,
-    /// And advertisements.
-    pub advertisements: Vec<Arc<Sourced<L2Advertisement>>>,
-    /// And MetalLB's ConfigMap, where there is one.
-    pub config: Option<ObjectReference>,
-    /// The decisions about Gateways and routes, with their present status.
-    pub gateways: Arc<Plan>,
+    /// The current version of every L2Advertisement, including invalid ones.
+    pub l2_advertisements: Vec<Arc<Sourced<L2Advertisement>>>,
+    /// A reference to MetalLB's legacy ConfigMap, if it exists.
+    pub legacy_config_map: Option<ObjectReference>,
+    /// The evaluation of all Gateways and routes, with their current status.
+    pub gateway_plan: Arc<GatewayPlan>,
 }
 
-impl Scene {
-    /// Whether the objects are the very same: those that were read anew may be others.
-    pub fn is_of_same_objects(&self, other: &Self) -> bool {
-        same(&self.services, &other.services)
-            && same(&self.pools, &other.pools)
-            && same(&self.advertisements, &other.advertisements)
-            && self.config == other.config
-            && self.gateways == other.gateways
+impl ClusterSnapshot {
+    /// Returns whether both snapshots hold the same objects. Services, pools and advertisements are
+    /// compared by pointer, so an object that was listed again counts as different.
+    pub fn has_same_objects(&self, other: &Self) -> bool {
+        all_ptr_eq(&self.services, &other.services)
+            && all_ptr_eq(&self.pools, &other.pools)
+            && all_ptr_eq(&self.l2_advertisements, &other.l2_advertisements)
+            && self.legacy_config_map == other.legacy_config_map
+            && self.gateway_plan == other.gateway_plan
     }
 }
 
-impl PartialEq for Scene {
+impl PartialEq for ClusterSnapshot {
     fn eq(&self, other: &Self) -> bool {
-        self.is_of_same_objects(other) && self.outcome == other.outcome
+        self.has_same_objects(other) && self.load_result == other.load_result
     }
 }
 
-impl Cluster {
-    /// A client of its API server.
+impl KubeSource {
+    /// Builds a client for the API server.
     ///
     /// # Errors
-    /// Where nothing says how to reach it, or that cannot be read.
-    pub async fn client(&self) -> Result<Client, Rejected> {
-        self.build_client(Some(SILENCE)).await
+    ///
+    /// Fails if no kubeconfig or in-cluster configuration can be loaded.
+    pub async fn client(&self) -> Result<Client, RejectedSource> {
+        self.build_client(Some(READ_TIMEOUT)).await
     }
 
-    /// Builds a client without a read timeout, for watches that are silent for minutes.
+    /// Builds a client without a read timeout, for watches that may be idle for minutes.
     ///
     /// # Errors
-    /// As [`Self::client`].
-    pub async fn client_for_idle_watches(&self) -> Result<Client, Rejected> {
+    ///
+    /// Fails in the same cases as [`Self::client`].
+    pub async fn client_for_idle_watches(&self) -> Result<Client, RejectedSource> {
         self.build_client(None).await
     }
 
-    async fn build_client(&self, read_timeout: Option<Duration>) -> Result<Client, Rejected> {
+    async fn build_client(&self, read_timeout: Option<Duration>) -> Result<Client, RejectedSource> {
         let mut config = match &self.kubeconfig {
             Some(file) => {
-                let read = Kubeconfig::read_from(file);
+                let kubeconfig = Kubeconfig::read_from(file);
                 let options = KubeConfigOptions::default();
-                match read {
-                    Ok(read) => Config::from_custom_kubeconfig(read, &options).await,
+                match kubeconfig {
+                    Ok(kubeconfig) => Config::from_custom_kubeconfig(kubeconfig, &options).await,
                     Err(error) => Err(error),
                 }
-                .map_err(|error| refused(format!("{}: {error}", file.display())))?
+                .map_err(|error| connection_error(format!("{}: {error}", file.display())))?
             }
             None => Config::infer()
                 .await
-                .map_err(|error| refused(error.to_string()))?,
+                .map_err(|error| connection_error(error.to_string()))?,
         };
-        config.connect_timeout = Some(CONNECT);
+        config.connect_timeout = Some(CONNECT_TIMEOUT);
         config.read_timeout = read_timeout;
-        // What fails is told at once, and tried again by whoever follows.
+        // Report failures immediately. The watch loop does its own retries.
         config.default_retry = false;
-        failover::client(config, self.state_dir.as_deref())
-            .map_err(|error| refused(error.to_string()))
+        failover::build_failover_client(config, self.state_dir.as_deref())
+            .map_err(|error| connection_error(error.to_string()))
     }
 
-    /// Reads it once. Blocks until it has answered.
-    pub(super) fn load(&self) -> Outcome {
+    /// Loads the cluster state once. Blocks until all kinds are listed or the initial sync times
+    /// out.
+    pub(super) fn load(&self) -> LoadResult {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build();
-        let runtime = runtime.map_err(|error| refused(error.to_string()))?;
+        let runtime = runtime.map_err(|error| connection_error(error.to_string()))?;
         runtime.block_on(async {
             let (sender, mut receiver) = mpsc::channel(1);
-            let followed = self.clone().follow(sender, |outcome, _, _| outcome);
+            let watch_task = self.clone().run_watch_loop(sender, |result, _, _| result);
             tokio::select! {
-                Some(news) = receiver.recv() => news.what,
-                () = followed => Err(refused("its watches have ended".to_owned())),
+                Some(update) = receiver.recv() => update.value,
+                () = watch_task => Err(connection_error("its watches have ended".to_owned())),
             }
         })
     }
 
-    /// Sends what it says, now and after every change, until nobody listens any more.
-    pub(super) async fn outcomes(self, sender: mpsc::Sender<News<Outcome>>) {
-        self.follow(sender, |outcome, _, _| outcome).await;
+    /// Sends the desired state initially and after every change, until the receiver is dropped.
+    pub(super) async fn watch_desired_state(self, sender: mpsc::Sender<SourceUpdate<LoadResult>>) {
+        self.run_watch_loop(sender, |result, _, _| result).await;
     }
 
-    /// The same with the objects that whoever gives addresses out writes into, or tells of.
-    pub async fn scenes(self, sender: mpsc::Sender<News<Scene>>) {
-        let scene = |outcome, kept: Option<&Kept>, gateways| Scene {
-            gateways,
-            outcome,
-            services: kept.map_or_else(Vec::new, |it| it.services.all().cloned().collect()),
-            pools: kept.map_or_else(Vec::new, |it| it.pools.all().cloned().collect()),
-            advertisements: kept
-                .map_or_else(Vec::new, |it| it.advertisements.all().cloned().collect()),
-            config: kept.and_then(|it| Some(it.legacy.all().next()?.object.reference())),
+    /// Sends a snapshot initially and after every change. It includes the objects that the
+    /// controller updates or publishes Events for.
+    pub async fn watch_snapshots(self, sender: mpsc::Sender<SourceUpdate<ClusterSnapshot>>) {
+        let snapshot = |result, store: Option<&ObjectStore>, gateways| ClusterSnapshot {
+            gateway_plan: gateways,
+            load_result: result,
+            services: store.map_or_else(Vec::new, |store| {
+                store.services.current_objects().cloned().collect()
+            }),
+            pools: store.map_or_else(Vec::new, |store| {
+                store.pools.current_objects().cloned().collect()
+            }),
+            l2_advertisements: store.map_or_else(Vec::new, |store| {
+                store.l2_advertisements.current_objects().cloned().collect()
+            }),
+            legacy_config_map: store.and_then(|store| {
+                Some(
+                    store
+                        .legacy_configs
+                        .current_objects()
+                        .next()?
+                        .object
+                        .object_reference(),
+                )
+            }),
         };
-        self.follow(sender, scene).await;
+        self.run_watch_loop(sender, snapshot).await;
     }
 
-    async fn follow<T: Clone + PartialEq>(
+    async fn run_watch_loop<T: Clone + PartialEq>(
         self,
-        sender: mpsc::Sender<News<T>>,
-        view: impl Fn(Outcome, Option<&Kept>, Arc<Plan>) -> T,
+        sender: mpsc::Sender<SourceUpdate<T>>,
+        build_update: impl Fn(LoadResult, Option<&ObjectStore>, Arc<GatewayPlan>) -> T,
     ) {
         let mut beside = self.beside_kube_proxy.clone();
-        let terms = Terms {
-            class: self.class.clone(),
-            pooled: true,
+        let options = TranslateOptions {
+            load_balancer_class: self.load_balancer_class.clone(),
+            pools_only: true,
             beside_kube_proxy: beside.as_mut().is_some_and(|now| *now.borrow_and_update()),
         };
-        let refused = |rejected| view(Err(rejected), None, Arc::default());
-        let Some(client) = self.reach(&sender, refused).await else {
+        let error_update = |rejected| build_update(Err(rejected), None, Arc::default());
+        let Some(client) = self.wait_for_client(&sender, error_update).await else {
             return;
         };
-        let mut changes = watches::all(&client);
+        let mut changes = watches::watch_all_kinds(&client);
         let mut store_addresses = pin!(async {
             match &self.state_dir {
-                Some(dir) => failover::store_addresses(client.clone(), dir).await,
+                Some(dir) => failover::save_api_server_addresses(client.clone(), dir).await,
                 None => pending().await,
             }
         });
-        let mut kept = Kept::new(terms);
-        let mut known = kubernetes::Known::default();
+        let mut store = ObjectStore::new(options);
+        let mut cache = kubernetes::TranslationCache::default();
         let mut last: Option<T> = None;
-        let mut since = Instant::now();
-        let deadline = since + FIRST_ANSWER;
+        let mut detected_at = Instant::now();
+        let deadline = detected_at + INITIAL_SYNC_TIMEOUT;
         loop {
-            let outcome = if kept.is_complete() {
-                Some(kept.outcome(&mut known))
+            let result = if store.is_synced() {
+                Some(store.translate(&mut cache))
             } else if Instant::now() >= deadline {
-                Some(Err(kept.unreachable()))
+                Some(Err(store.sync_error()))
             } else {
                 None
             };
-            let news = outcome.map(|it| view(it, Some(&kept), Arc::clone(&known.gateways)));
-            if let Some(news) = news.filter(|it| last.as_ref() != Some(it)) {
-                last = Some(news.clone());
-                if sender.send(News { what: news, since }).await.is_err() {
+            let update = result
+                .map(|result| build_update(result, Some(&store), Arc::clone(&cache.gateway_plan)));
+            if let Some(update) = update.filter(|update| last.as_ref() != Some(update)) {
+                last = Some(update.clone());
+                if sender
+                    .send(SourceUpdate {
+                        value: update,
+                        detected_at,
+                    })
+                    .await
+                    .is_err()
+                {
                     return;
                 }
             }
@@ -221,16 +251,16 @@ impl Cluster {
                     }
                     () = &mut store_addresses => return,
                     beside = next_value(&mut beside) => {
-                        kept.set_beside_kube_proxy(beside);
-                        known = kubernetes::Known::default();
-                        since = Instant::now();
+                        store.set_beside_kube_proxy(beside);
+                        cache = kubernetes::TranslationCache::default();
+                        detected_at = Instant::now();
                         break;
                     }
                     change = changes.next() => {
                         let Some(change) = change else { return };
-                        if change(&mut kept) {
-                            since = Instant::now();
-                            settle(&mut changes, &mut kept).await;
+                        if change(&mut store) {
+                            detected_at = Instant::now();
+                            debounce_changes(&mut changes, &mut store).await;
                             break;
                         }
                     }
@@ -239,32 +269,36 @@ impl Cluster {
         }
     }
 
-    /// A client as soon as something says how to reach the API server; none where nobody waits for
-    /// it any more.
-    async fn reach<T>(
+    /// Retries until a client can be built, and sends each new error. Returns `None` if the
+    /// receiver is dropped.
+    async fn wait_for_client<T>(
         &self,
-        sender: &mpsc::Sender<News<T>>,
-        refused: impl Fn(Rejected) -> T,
+        sender: &mpsc::Sender<SourceUpdate<T>>,
+        error_update: impl Fn(RejectedSource) -> T,
     ) -> Option<Client> {
-        let mut told = None;
+        let mut last_error = None;
         loop {
             let rejected = match self.client().await {
                 Ok(client) => return Some(client),
                 Err(rejected) => rejected,
             };
-            if told.as_ref() != Some(&rejected) {
-                told = Some(rejected.clone());
-                sender.send(News::now(refused(rejected))).await.ok()?;
+            if last_error.as_ref() != Some(&rejected) {
+                last_error = Some(rejected.clone());
+                sender
+                    .send(SourceUpdate::detected_now(error_update(rejected)))
+                    .await
+                    .ok()?;
             }
             tokio::select! {
                 () = sender.closed() => return None,
-                () = sleep(AGAIN) => {}
+                () = sleep(KUBECONFIG_RETRY_DELAY) => {}
             }
         }
     }
 }
 
-/// Waits for a new value. Waits forever if there is no channel, or its sender is gone.
+/// Waits for the next value on the channel. Never returns if there is no channel or its sender is
+/// dropped.
 async fn next_value(channel: &mut Option<watch::Receiver<bool>>) -> bool {
     if let Some(receiver) = channel
         && receiver.changed().await.is_ok()
@@ -274,36 +308,42 @@ async fn next_value(channel: &mut Option<watch::Receiver<bool>>) -> bool {
     pending().await
 }
 
-/// Takes what else comes in a burst whose first change has just come: an endpoint that moves from
-/// one slice to another leaves the one first, and its connections are not to end for that.
-async fn settle(changes: &mut (impl futures_util::Stream<Item = Change> + Unpin), kept: &mut Kept) {
-    let patience = Instant::now() + PATIENCE;
+/// Applies the remaining changes of a burst. An endpoint that moves between EndpointSlices is
+/// removed from the old slice first, and its connections must survive that.
+async fn debounce_changes(
+    changes: &mut (impl futures_util::Stream<Item = StoreChange> + Unpin),
+    store: &mut ObjectStore,
+) {
+    let deadline = Instant::now() + MAX_DEBOUNCE;
     loop {
-        let end = (Instant::now() + GATHERING).min(patience);
+        let end = (Instant::now() + QUIET_PERIOD).min(deadline);
         match timeout_at(end, changes.next()).await {
             Ok(Some(change)) => {
-                change(kept);
+                change(store);
             }
             _ => return,
         }
-        if Instant::now() >= patience {
+        if Instant::now() >= deadline {
             return;
         }
     }
 }
 
-fn refused(what: String) -> Rejected {
-    Rejected::of_cluster(
-        iter::once(format!("the API server cannot be asked: {what}")),
+fn connection_error(cause: String) -> RejectedSource {
+    RejectedSource::from_api_errors(
+        iter::once(format!("cannot connect to the API server: {cause}")),
         "give a --kubeconfig with which `kubectl get nodes` works, or run in a pod whose service \
          account may list nodes",
     )
 }
 
-/// What a cluster came to, with what there is to know of it.
-fn loaded(mut loaded: Loaded, notes: impl IntoIterator<Item = super::Note>) -> Outcome {
-    loaded.notes.extend(notes);
-    loaded.notes.sort();
-    loaded.notes.dedup();
+/// Adds `warnings` to a loaded source, keeping the list sorted and free of duplicates.
+fn with_warnings(
+    mut loaded: LoadedSource,
+    warnings: impl IntoIterator<Item = super::Warning>,
+) -> LoadResult {
+    loaded.warnings.extend(warnings);
+    loaded.warnings.sort();
+    loaded.warnings.dedup();
     Ok(loaded)
 }

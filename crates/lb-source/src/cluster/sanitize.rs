@@ -1,68 +1,77 @@
-//! What is left of an object without that in it which may be wrong: what counts where there is
-//! nothing that it was before, as after a start.
+//! Strips the possibly invalid fields from an object. The result is the fallback for an invalid
+//! object without a last valid version, for example after a restart.
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
 use k8s_openapi::api::core::v1::Service;
 
 use crate::{
-    kubernetes::{self, Sourced, Terms, ingress},
+    kubernetes::{self, Sourced, TranslateOptions, load_balancer_ingress},
     metallb::{
-        FROM_POOL,
+        ALLOCATED_FROM_POOL,
         types::{IpAddressPool, IpAddressPoolSpec},
     },
 };
 
-/// A Service without its wishes: nobody is asked for a cluster IP. None where that is all of it.
-pub(super) fn service(sourced: &Sourced<Service>, terms: &Terms) -> Option<Service> {
+/// Returns the Service without its address requests, external IPs and Naru annotations, so that its
+/// cluster IP keeps working. Returns `None` if there is nothing to remove.
+pub(super) fn sanitize_service(
+    sourced: &Sourced<Service>,
+    options: &TranslateOptions,
+) -> Option<Service> {
     let service = &sourced.object;
-    let mut bare = service.clone();
-    if let Some(annotations) = &mut bare.metadata.annotations {
-        annotations.retain(|key, _| !kubernetes::is_wish(key));
+    let mut sanitized = service.clone();
+    if let Some(annotations) = &mut sanitized.metadata.annotations {
+        annotations.retain(|key, _| !kubernetes::is_validated_annotation(key));
     }
-    let spec = bare.spec.as_mut()?;
+    let spec = sanitized.spec.as_mut()?;
     spec.load_balancer_ip = None;
     spec.external_ips = None;
-    // What another load balancer gave is not its author's mistake, but may be at odds with something.
-    if spec.type_.as_deref() == Some("LoadBalancer") && !terms.is_ours(spec) {
+    // An address from another load balancer is not the user's mistake, but may cause a conflict.
+    if spec.type_.as_deref() == Some("LoadBalancer") && !options.matches_class(spec) {
         spec.type_ = Some("ClusterIP".to_owned());
     }
-    // Who has an address keeps it where it is known who may use it; and who has none gets none that
-    // it did not mean.
-    let keeps = !ingress(service).is_empty() && kubernetes::is_guarded(sourced);
-    if spec.type_.as_deref() == Some("LoadBalancer") && !keeps {
+    // Keep an assigned address only if the source ranges are valid. A Service without an address
+    // must not be allocated one that it did not request.
+    let keeps_address =
+        !load_balancer_ingress(service).is_empty() && kubernetes::has_valid_source_ranges(sourced);
+    if spec.type_.as_deref() == Some("LoadBalancer") && !keeps_address {
         let mut ports = spec.ports.iter().flatten();
-        let numbered = ports.all(|it| it.node_port.is_some_and(|number| number != 0));
-        let without = if numbered { "NodePort" } else { "ClusterIP" };
-        spec.type_ = Some(without.to_owned());
+        let has_node_ports = ports.all(|port| port.node_port.is_some_and(|number| number != 0));
+        let fallback_type = if has_node_ports {
+            "NodePort"
+        } else {
+            "ClusterIP"
+        };
+        spec.type_ = Some(fallback_type.to_owned());
     }
-    (bare != *service).then_some(bare)
+    (sanitized != *service).then_some(sanitized)
 }
 
-/// A pool of what Services say that they were given out of it, and of nothing else; none where no
-/// Service has anything of it.
-pub(super) fn pool<'a>(
+/// Returns the pool reduced to the addresses that Services were already allocated from it, with
+/// `autoAssign` off. Returns `None` if no Service uses the pool.
+pub(super) fn sanitize_pool<'a>(
     pool: &IpAddressPool,
     services: impl Iterator<Item = &'a Arc<Sourced<Service>>>,
 ) -> Option<IpAddressPool> {
     let name = pool.metadata.name.as_ref()?;
-    let theirs = services.filter(|it| {
-        let annotations = it.object.metadata.annotations.as_ref();
-        annotations.and_then(|it| it.get(FROM_POOL)) == Some(name)
+    let pool_users = services.filter(|service| {
+        let annotations = service.object.metadata.annotations.as_ref();
+        annotations.and_then(|map| map.get(ALLOCATED_FROM_POOL)) == Some(name)
     });
-    let given: BTreeSet<IpAddr> = theirs
-        .flat_map(|it| ingress(&it.object))
-        .filter_map(|it| it.ip.as_deref()?.parse().ok())
+    let allocated: BTreeSet<IpAddr> = pool_users
+        .flat_map(|service| load_balancer_ingress(&service.object))
+        .filter_map(|entry| entry.ip.as_deref()?.parse().ok())
         .collect();
-    if given.is_empty() {
+    if allocated.is_empty() {
         return None;
     }
-    let mut bare = pool.clone();
-    bare.metadata.annotations = None;
-    bare.spec = IpAddressPoolSpec {
-        addresses: given.iter().map(|ip| format!("{ip}-{ip}")).collect(),
+    let mut sanitized = pool.clone();
+    sanitized.metadata.annotations = None;
+    sanitized.spec = IpAddressPoolSpec {
+        addresses: allocated.iter().map(|ip| format!("{ip}-{ip}")).collect(),
         auto_assign: Some(false),
         ..IpAddressPoolSpec::default()
     };
-    Some(bare)
+    Some(sanitized)
 }

@@ -1,4 +1,5 @@
-//! What a cluster's objects are, and what they were when they were valid last.
+//! Stores the current and the last valid version of each Kubernetes object, and selects a fallback
+//! for invalid objects.
 
 use std::{
     borrow::Cow,
@@ -12,354 +13,403 @@ use k8s_openapi::{
 };
 
 use super::{
-    Loaded, Outcome, Problem, Rejected, kubernetes, sanitize,
-    table::{FORBIDDEN, Instead, NOT_FOUND, Refused, Table, label},
+    LoadResult, LoadedSource, Problem, RejectedSource, kubernetes, sanitize,
+    table::{FORBIDDEN, Fallback, FallbacksByLabel, NOT_FOUND, ObjectTable, object_label},
 };
 use crate::{
-    Note, Origin,
+    Origin, Warning,
     gateway::types::{Gateway, GatewayClass, ReferenceGrant, TcpRoute, UdpRoute},
-    kubernetes::{Known, Objects, Slice, Terms},
+    kubernetes::{CompactSlice, Objects, TranslateOptions, TranslationCache},
     metallb::{
         self,
         bgp::{BfdProfile, BgpAdvertisement, BgpPeer, Community},
-        legacy::{self, Legacy},
-        password_secret::Credential,
+        legacy::{self, LegacyConfig},
+        password_secret::PasswordSecret,
         types::{IpAddressPool, L2Advertisement},
     },
 };
 
-/// The objects of all kinds.
+/// A cache of all Kubernetes objects, with one table per kind.
 #[derive(Debug, Default)]
-pub(crate) struct Kept {
-    pub(super) services: Table<Service>,
-    /// Of manifests alone: a cluster makes slices of them.
-    endpoints: Table<Endpoints>,
-    pub(super) slices: Table<Slice>,
-    pub(super) nodes: Table<Node>,
-    pub(super) namespaces: Table<Namespace>,
-    pub(super) pools: Table<IpAddressPool>,
-    pub(super) advertisements: Table<L2Advertisement>,
-    pub(super) peers: Table<BgpPeer>,
-    pub(super) routes: Table<BgpAdvertisement>,
-    pub(super) communities: Table<Community>,
-    pub(super) profiles: Table<BfdProfile>,
-    pub(super) credentials: Table<Credential>,
-    pub(super) legacy: Table<Legacy>,
-    pub(super) classes: Table<GatewayClass>,
-    pub(super) gateways: Table<Gateway>,
-    pub(super) tcp_routes: Table<TcpRoute>,
-    pub(super) udp_routes: Table<UdpRoute>,
-    pub(super) grants: Table<ReferenceGrant>,
-    terms: Terms,
-    judged: Option<Judged>,
-    /// Those that did not count as they are the last time.
-    refused: BTreeSet<String>,
+pub(crate) struct ObjectStore {
+    pub(super) services: ObjectTable<Service>,
+    /// Endpoints objects, read only from manifests. A cluster mirrors them into EndpointSlices.
+    endpoints: ObjectTable<Endpoints>,
+    pub(super) slices: ObjectTable<CompactSlice>,
+    pub(super) nodes: ObjectTable<Node>,
+    pub(super) namespaces: ObjectTable<Namespace>,
+    pub(super) pools: ObjectTable<IpAddressPool>,
+    pub(super) l2_advertisements: ObjectTable<L2Advertisement>,
+    pub(super) bgp_peers: ObjectTable<BgpPeer>,
+    pub(super) bgp_advertisements: ObjectTable<BgpAdvertisement>,
+    pub(super) communities: ObjectTable<Community>,
+    pub(super) bfd_profiles: ObjectTable<BfdProfile>,
+    pub(super) credentials: ObjectTable<PasswordSecret>,
+    pub(super) legacy_configs: ObjectTable<LegacyConfig>,
+    pub(super) gateway_classes: ObjectTable<GatewayClass>,
+    pub(super) gateways: ObjectTable<Gateway>,
+    pub(super) tcp_routes: ObjectTable<TcpRoute>,
+    pub(super) udp_routes: ObjectTable<UdpRoute>,
+    pub(super) reference_grants: ObjectTable<ReferenceGrant>,
+    options: TranslateOptions,
+    last_validation: Option<Validation>,
+    /// The labels (`Kind namespace/name`) of the objects that the last validation rejected.
+    rejected_labels: BTreeSet<String>,
 }
 
-/// How firmly what is called so stands beside another one.
+/// The priority of an object in a conflict with another object. The lower priority loses.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Standing {
-    /// It has come, or counted as nothing of what it ever was.
+enum ConflictPriority {
+    /// The object is new, or no version of it was accepted by the last validation.
     New,
-    /// As it is it was refused, and what it was before counted.
-    Refused,
-    /// It has changed since it counted.
+    /// The last validation rejected the object and used an earlier version of it.
+    Rejected,
+    /// The object has changed since it was last accepted.
     Changed,
-    /// It counted as it is.
-    Settled,
+    /// This version of the object was accepted by the last validation.
+    Accepted,
 }
 
-/// Which objects were valid the last time.
+/// The result of a validation pass: the objects that were checked, and those that were rejected.
 #[derive(Debug)]
-struct Judged {
-    /// All of them, as the API server had them.
+struct Validation {
+    /// All objects as the API server reported them, including invalid ones.
     objects: Objects,
-    refused: Refused,
-    /// What is to be said of those.
-    notes: Vec<Note>,
+    fallbacks: FallbacksByLabel,
+    /// The warnings about the rejected objects.
+    warnings: Vec<Warning>,
 }
 
-impl Kept {
-    /// Nothing yet, to be read on these terms.
-    pub(crate) fn new(terms: Terms) -> Self {
-        let mut kept = Self {
-            terms,
+impl ObjectStore {
+    /// Creates an empty store whose objects will be translated with `options`.
+    pub(crate) fn new(options: TranslateOptions) -> Self {
+        let mut store = Self {
+            options,
             ..Self::default()
         };
-        kept.endpoints.listed = true;
-        kept.pools.absent = &[NOT_FOUND];
-        kept.advertisements.absent = &[NOT_FOUND];
-        // Roles from before BGP or the Gateway API do not name them.
-        let absent = &[NOT_FOUND, FORBIDDEN];
-        kept.peers.absent = absent;
-        kept.routes.absent = absent;
-        kept.communities.absent = absent;
-        kept.profiles.absent = absent;
-        kept.credentials.absent = absent;
-        kept.classes.absent = absent;
-        kept.gateways.absent = absent;
-        kept.tcp_routes.absent = absent;
-        kept.udp_routes.absent = absent;
-        kept.grants.absent = absent;
-        kept
+        store.endpoints.synced = true;
+        store.pools.absent_status_codes = &[NOT_FOUND];
+        store.l2_advertisements.absent_status_codes = &[NOT_FOUND];
+        // RBAC roles created before Naru supported BGP or the Gateway API do not allow these kinds.
+        let absent_codes = &[NOT_FOUND, FORBIDDEN];
+        store.bgp_peers.absent_status_codes = absent_codes;
+        store.bgp_advertisements.absent_status_codes = absent_codes;
+        store.communities.absent_status_codes = absent_codes;
+        store.bfd_profiles.absent_status_codes = absent_codes;
+        store.credentials.absent_status_codes = absent_codes;
+        store.gateway_classes.absent_status_codes = absent_codes;
+        store.gateways.absent_status_codes = absent_codes;
+        store.tcp_routes.absent_status_codes = absent_codes;
+        store.udp_routes.absent_status_codes = absent_codes;
+        store.reference_grants.absent_status_codes = absent_codes;
+        store
     }
 
-    /// Changes whether cluster IPs and node ports are left to kube-proxy. The caller has to discard
-    /// its [`Known`], which was translated on the former terms.
+    /// Sets whether cluster IPs and node ports are left to kube-proxy. The caller must discard its
+    /// [`TranslationCache`], which was built with the previous options.
     pub(super) fn set_beside_kube_proxy(&mut self, beside: bool) {
-        self.terms.beside_kube_proxy = beside;
-        self.judged = None;
+        self.options.beside_kube_proxy = beside;
+        self.last_validation = None;
     }
 
-    /// Makes these its objects, which come from files. Of two of one name that one counts which did
-    /// before; what is to be said of the other is given back.
-    pub(crate) fn read(&mut self, objects: &Objects) -> Vec<Note> {
-        let mut notes = Vec::new();
-        self.services.read(&objects.services, &mut notes);
-        self.endpoints.read(&objects.endpoints, &mut notes);
-        self.slices.read(&objects.slices, &mut notes);
-        self.nodes.read(&objects.nodes, &mut notes);
-        self.namespaces.read(&objects.namespaces, &mut notes);
-        self.pools.read(&objects.pools, &mut notes);
-        self.advertisements
-            .read(&objects.advertisements, &mut notes);
-        self.peers.read(&objects.peers, &mut notes);
-        self.routes.read(&objects.routes, &mut notes);
-        self.communities.read(&objects.communities, &mut notes);
-        self.profiles.read(&objects.profiles, &mut notes);
-        self.credentials.read(&objects.credentials, &mut notes);
-        self.legacy.read(&objects.legacy, &mut notes);
-        self.classes.read(&objects.classes, &mut notes);
-        self.gateways.read(&objects.gateways, &mut notes);
-        self.tcp_routes.read(&objects.tcp_routes, &mut notes);
-        self.udp_routes.read(&objects.udp_routes, &mut notes);
-        self.grants.read(&objects.grants, &mut notes);
-        notes
+    /// Replaces the stored objects with objects read from files, and returns warnings about
+    /// duplicate names. Of two duplicates, the one that was already stored wins.
+    pub(crate) fn replace_all(&mut self, objects: &Objects) -> Vec<Warning> {
+        let mut warnings = Vec::new();
+        self.services.replace_all(&objects.services, &mut warnings);
+        self.endpoints
+            .replace_all(&objects.endpoints, &mut warnings);
+        self.slices.replace_all(&objects.slices, &mut warnings);
+        self.nodes.replace_all(&objects.nodes, &mut warnings);
+        self.namespaces
+            .replace_all(&objects.namespaces, &mut warnings);
+        self.pools.replace_all(&objects.pools, &mut warnings);
+        self.l2_advertisements
+            .replace_all(&objects.l2_advertisements, &mut warnings);
+        self.bgp_peers
+            .replace_all(&objects.bgp_peers, &mut warnings);
+        self.bgp_advertisements
+            .replace_all(&objects.bgp_advertisements, &mut warnings);
+        self.communities
+            .replace_all(&objects.communities, &mut warnings);
+        self.bfd_profiles
+            .replace_all(&objects.bfd_profiles, &mut warnings);
+        self.credentials
+            .replace_all(&objects.credentials, &mut warnings);
+        self.legacy_configs
+            .replace_all(&objects.legacy_configs, &mut warnings);
+        self.gateway_classes
+            .replace_all(&objects.gateway_classes, &mut warnings);
+        self.gateways.replace_all(&objects.gateways, &mut warnings);
+        self.tcp_routes
+            .replace_all(&objects.tcp_routes, &mut warnings);
+        self.udp_routes
+            .replace_all(&objects.udp_routes, &mut warnings);
+        self.reference_grants
+            .replace_all(&objects.reference_grants, &mut warnings);
+        warnings
     }
 
-    /// What its objects counted as the last time.
-    pub(crate) fn in_force(&self) -> Objects {
-        let judged = self.judged.as_ref();
-        judged.map_or_else(Objects::default, |it| self.objects(&it.refused))
+    /// Returns the object versions that the last validation selected, including fallbacks.
+    pub(crate) fn effective_objects(&self) -> Objects {
+        let validation = self.last_validation.as_ref();
+        validation.map_or_else(Objects::default, |last| {
+            self.objects_with_fallbacks(&last.fallbacks)
+        })
     }
 
-    /// Takes all of them for valid.
-    pub(crate) fn settle(&mut self) {
-        self.keep(&Refused::new());
+    /// Records the current version of every object as valid.
+    pub(crate) fn mark_all_valid(&mut self) {
+        self.record_valid_versions(&FallbacksByLabel::new());
     }
 
-    /// Whether each kind has been listed.
-    pub(super) fn is_complete(&self) -> bool {
-        self.watches().all(|(_, listed, _)| listed)
+    /// Returns whether the initial list of every kind has completed.
+    pub(super) fn is_synced(&self) -> bool {
+        self.watch_states().all(|(_, listed, _)| listed)
     }
 
-    /// Why not.
-    pub(super) fn unreachable(&self) -> Rejected {
-        let waiting = self.watches().filter(|(_, listed, _)| !listed);
-        let problems = grouped(waiting).map(|(error, kinds)| match error {
+    /// Returns an error that names the kinds whose initial list has not completed, and why.
+    pub(super) fn sync_error(&self) -> RejectedSource {
+        let waiting = self.watch_states().filter(|(_, listed, _)| !listed);
+        let problems = group_kinds_by_error(waiting).map(|(error, kinds)| match error {
             Some(error) => format!("{kinds} objects cannot be listed: {error}"),
             None => format!("{kinds} objects have not been listed yet"),
         });
-        Rejected::of_cluster(
+        RejectedSource::from_api_errors(
             problems,
             "see that `kubectl get` lists them with the same --kubeconfig, or the same service \
              account",
         )
     }
 
-    /// What the objects come to, those that are valid.
-    pub(crate) fn outcome(&mut self, known: &mut Known) -> Outcome {
-        let objects = self.objects(&Refused::new());
-        if let Some((loaded, Judged { refused, notes, .. })) = self.as_before(&objects, known) {
-            return self.judge(loaded, objects, refused, notes);
+    /// Translates the objects into the desired state. Replaces invalid objects with fallbacks until
+    /// the translation succeeds.
+    pub(crate) fn translate(&mut self, cache: &mut TranslationCache) -> LoadResult {
+        let objects = self.objects_with_fallbacks(&FallbacksByLabel::new());
+        if let Some((
+            loaded,
+            Validation {
+                fallbacks,
+                warnings,
+                ..
+            },
+        )) = self.translate_incrementally(&objects, cache)
+        {
+            return self.record_validation(loaded, objects, fallbacks, warnings);
         }
-        let mut refused = Refused::new();
-        let mut notes: BTreeMap<String, Vec<Note>> = BTreeMap::new();
+        let mut fallbacks = FallbacksByLabel::new();
+        let mut warnings: BTreeMap<String, Vec<Warning>> = BTreeMap::new();
         loop {
-            let counting = self.objects(&refused);
-            let rejected = match kubernetes::translate(counting, &self.terms, known) {
+            let effective = self.objects_with_fallbacks(&fallbacks);
+            let rejected = match kubernetes::translate(effective, &self.options, cache) {
                 Ok(loaded) => {
-                    let notes = notes.into_values().flatten().collect();
-                    return self.judge(loaded, objects, refused, notes);
+                    let warnings = warnings.into_values().flatten().collect();
+                    return self.record_validation(loaded, objects, fallbacks, warnings);
                 }
                 Err(rejected) => rejected,
             };
-            let found = self.refuse(&rejected, &mut refused);
-            if found.is_empty() {
+            let new_warnings = self.advance_fallbacks(&rejected, &mut fallbacks);
+            if new_warnings.is_empty() {
                 return Err(rejected);
             }
-            // What was said of its former self is in force no more.
-            notes.extend(found);
+            // Replace the warnings about an object's previous fallback, which no longer applies.
+            warnings.extend(new_warnings);
         }
     }
 
-    /// What the objects come to where what was not valid the last time still is not, since nothing
-    /// but slices of valid Services is another; and what that was.
-    fn as_before(&mut self, objects: &Objects, known: &mut Known) -> Option<(Loaded, Judged)> {
-        let last = self.judged.take()?;
-        let Judged { refused, .. } = &last;
-        for service in last.objects.differing(objects)? {
-            if refused.contains_key(&label::<Service>(service?)) {
+    /// Translates incrementally if only EndpointSlices of valid Services have changed, so that the
+    /// last validation still holds. Returns the result together with that validation.
+    fn translate_incrementally(
+        &mut self,
+        objects: &Objects,
+        cache: &mut TranslationCache,
+    ) -> Option<(LoadedSource, Validation)> {
+        let last = self.last_validation.take()?;
+        let Validation { fallbacks, .. } = &last;
+        for service in last.objects.services_of_changed_slices(objects)? {
+            if fallbacks.contains_key(&object_label::<Service>(service?)) {
                 return None;
             }
         }
-        // One slice may be at odds with another.
-        if refused
+        // A rejected EndpointSlice may conflict with a changed one, so validate everything again.
+        if fallbacks
             .keys()
-            .any(|it| it.starts_with(&*self.slices.kind()))
+            .any(|label| label.starts_with(&*self.slices.kind_name()))
         {
             return None;
         }
-        let loaded = match refused.is_empty() {
-            true => known.again(objects, &self.terms),
-            false => known.again(&self.objects(refused), &self.terms),
+        let loaded = match fallbacks.is_empty() {
+            true => cache.translate_incrementally(objects, &self.options),
+            false => cache
+                .translate_incrementally(&self.objects_with_fallbacks(fallbacks), &self.options),
         };
         Some((loaded?, last))
     }
 
-    fn judge(
+    fn record_validation(
         &mut self,
-        loaded: Loaded,
+        loaded: LoadedSource,
         objects: Objects,
-        refused: Refused,
-        notes: Vec<Note>,
-    ) -> Outcome {
-        self.keep(&refused);
-        self.refused = refused.keys().cloned().collect();
-        let said = notes.clone().into_iter().chain(self.stale());
-        let outcome = super::loaded(loaded, said);
-        self.judged = Some(Judged {
+        fallbacks: FallbacksByLabel,
+        warnings: Vec<Warning>,
+    ) -> LoadResult {
+        self.record_valid_versions(&fallbacks);
+        self.rejected_labels = fallbacks.keys().cloned().collect();
+        let all_warnings = warnings.clone().into_iter().chain(self.watch_warnings());
+        let result = super::with_warnings(loaded, all_warnings);
+        self.last_validation = Some(Validation {
             objects,
-            refused,
-            notes,
+            fallbacks,
+            warnings,
         });
-        outcome
+        result
     }
 
-    /// Lets something else count in place of what the problems are about, a step further than
-    /// before; gives what is to be said of each. Objects that are wrong in themselves come first:
-    /// without them there may be no conflict.
-    fn refuse(
+    /// Moves each object with a problem to its next fallback: last valid version, sanitized, then
+    /// ignored. Returns the warnings by object. Handles objects that are invalid on their own
+    /// first, because that may also resolve the conflicts.
+    fn advance_fallbacks(
         &mut self,
-        rejected: &Rejected,
-        refused: &mut Refused,
-    ) -> BTreeMap<String, Vec<Note>> {
-        let before = refused.clone();
-        let alone = rejected.problems.iter().any(|it| it.against.is_empty());
-        let mut notes: BTreeMap<String, Vec<Note>> = BTreeMap::new();
+        rejected: &RejectedSource,
+        fallbacks: &mut FallbacksByLabel,
+    ) -> BTreeMap<String, Vec<Warning>> {
+        let before = fallbacks.clone();
+        let has_invalid_object = rejected
+            .problems
+            .iter()
+            .any(|problem| problem.conflicts_with.is_empty());
+        let mut warnings: BTreeMap<String, Vec<Warning>> = BTreeMap::new();
         for problem in &rejected.problems {
-            if alone && !problem.against.is_empty() {
+            if has_invalid_object && !problem.conflicts_with.is_empty() {
                 continue;
             }
-            let label = self.newcomer(problem, &before);
-            let instead = match before.get(&label) {
-                None if self.was_valid(&label) == Some(false) => Instead::Former,
-                None | Some(Instead::Former) if self.strip(&label) => Instead::Bare,
-                None | Some(Instead::Former | Instead::Bare) => Instead::Nothing,
-                Some(Instead::Nothing) => continue,
-            };
-            refused.insert(label.clone(), instead);
-            let what = match label == problem.object {
-                true => problem.what.clone(),
-                // It stands for the object.
-                false if problem.against.is_empty() => {
-                    format!("{}: {}", problem.object, problem.what)
+            let label = self.select_object_to_reject(problem, &before);
+            let fallback = match before.get(&label) {
+                None if self.is_last_valid_version(&label) == Some(false) => Fallback::LastValid,
+                None | Some(Fallback::LastValid) if self.sanitize_object(&label) => {
+                    Fallback::Sanitized
                 }
-                false => format!("conflicts with {}: {}", problem.object, problem.what),
+                None | Some(Fallback::LastValid | Fallback::Sanitized) => Fallback::Ignored,
+                Some(Fallback::Ignored) => continue,
             };
-            let until = match instead {
-                Instead::Former => "Naru keeps using its last valid version",
-                Instead::Bare if !label.starts_with(&*self.services.kind()) => {
+            fallbacks.insert(label.clone(), fallback);
+            let message = match label == problem.object {
+                true => problem.message.clone(),
+                // The problem is in an object generated from the legacy ConfigMap.
+                false if problem.conflicts_with.is_empty() => {
+                    format!("{}: {}", problem.object, problem.message)
+                }
+                false => format!("conflicts with {}: {}", problem.object, problem.message),
+            };
+            let consequence = match fallback {
+                Fallback::LastValid => "Naru keeps using its last valid version",
+                Fallback::Sanitized if !label.starts_with(&*self.services.kind_name()) => {
                     "until then its addresses are not given to other Services"
                 }
-                Instead::Bare => {
+                Fallback::Sanitized => {
                     "until then it is served at its cluster IP, its node ports and the addresses \
                      that it already has"
                 }
-                Instead::Nothing => "until then it is ignored",
+                Fallback::Ignored => "until then it is ignored",
             };
-            notes.entry(label.clone()).or_default().push(Note {
+            warnings.entry(label.clone()).or_default().push(Warning {
                 origin: problem.origin.clone(),
                 object: label,
-                what: format!("{what}; {}; {until}", problem.remedy),
-                refused: true,
+                message: format!("{message}; {}; {consequence}", problem.remedy),
+                object_rejected: true,
             });
         }
-        notes
+        warnings
     }
 
-    /// Which of the objects that a problem is about has to give way: one that counts as it is does
-    /// not, to one that has changed since, nor that one to one that was refused already or is new;
-    /// and of two that stand alike, as after a start, the one that was changed last does.
+    /// Returns the label of the object to reject for a problem. In a conflict, the object with the
+    /// lower priority loses. With equal priority, as after a restart, the more recently modified
+    /// object loses.
     ///
-    /// What stands in no table is out of MetalLB's ConfigMap, which stands for it.
-    fn newcomer(&self, problem: &Problem, refused: &Refused) -> String {
-        let config = format!("ConfigMap {}/{}", metallb::NAMESPACE, legacy::CONFIG_MAP);
-        let author = |it: &String| match it.is_empty() || self.has(it) || !self.has(&config) {
-            true => it.clone(),
+    /// An object that is in no table was generated from MetalLB's legacy ConfigMap, so the
+    /// ConfigMap is rejected in its place.
+    fn select_object_to_reject(&self, problem: &Problem, fallbacks: &FallbacksByLabel) -> String {
+        let config = format!(
+            "ConfigMap {}/{}",
+            metallb::NAMESPACE,
+            legacy::CONFIG_MAP_NAME
+        );
+        let defining_object = |label: &String| match label.is_empty()
+            || self.contains(label)
+            || !self.contains(&config)
+        {
+            true => label.clone(),
             false => config.clone(),
         };
-        let (object, mut against) = (author(&problem.object), author(&problem.against));
-        if object == against && self.has(&config) {
-            // Two of one name, of which one is the ConfigMap's.
-            against = config;
+        let (object, mut rival) = (
+            defining_object(&problem.object),
+            defining_object(&problem.conflicts_with),
+        );
+        if object == rival && self.contains(&config) {
+            // Two objects have the same name, and one of them comes from the ConfigMap.
+            rival = config;
         }
-        if against.is_empty() || object == against {
+        if rival.is_empty() || object == rival {
             return object;
         }
-        let older = match (self.since(&object), self.since(&against)) {
-            (Some(object), Some(against)) => against.cmp(object),
+        let age_order = match (self.last_modified(&object), self.last_modified(&rival)) {
+            (Some(object), Some(rival)) => rival.cmp(object),
             _ => Ordering::Equal,
         };
-        let standing = |it| self.standing(it, refused);
-        match standing(&object).cmp(&standing(&against)).then(older) {
-            Ordering::Greater => against,
+        let priority = |label| self.conflict_priority(label, fallbacks);
+        match priority(&object).cmp(&priority(&rival)).then(age_order) {
+            Ordering::Greater => rival,
             Ordering::Less | Ordering::Equal => object,
         }
     }
 
-    fn standing(&self, label: &str, refused: &Refused) -> Standing {
-        match self.was_valid(label) {
-            Some(true) => Standing::Settled,
-            // It is about what counted.
-            Some(false) if refused.get(label) == Some(&Instead::Former) => Standing::Settled,
-            Some(false) if self.refused.contains(label) => Standing::Refused,
-            Some(false) => Standing::Changed,
-            None => Standing::New,
+    fn conflict_priority(&self, label: &str, fallbacks: &FallbacksByLabel) -> ConflictPriority {
+        match self.is_last_valid_version(label) {
+            Some(true) => ConflictPriority::Accepted,
+            // The conflict involves the last valid version, which was already accepted.
+            Some(false) if fallbacks.get(label) == Some(&Fallback::LastValid) => {
+                ConflictPriority::Accepted
+            }
+            Some(false) if self.rejected_labels.contains(label) => ConflictPriority::Rejected,
+            Some(false) => ConflictPriority::Changed,
+            None => ConflictPriority::New,
         }
     }
 
-    /// Makes what is left of an object that is not valid; false where there is nothing to leave out,
-    /// or nothing left.
-    fn strip(&mut self, label: &str) -> bool {
+    /// Stores a sanitized version of an invalid object. Returns `false` if there is no field to
+    /// remove or nothing usable remains.
+    fn sanitize_object(&mut self, label: &str) -> bool {
         let (services, pools) = (&mut self.services, &mut self.pools);
-        services.strip(label, |it| sanitize::service(it, &self.terms))
-            || pools.strip(label, |it| sanitize::pool(&it.object, services.all()))
-            || (self.legacy).strip(label, |it| {
-                it.object
-                    .with_pools(|it| sanitize::pool(it, services.all()))
-            })
+        services.store_sanitized(label, |service| {
+            sanitize::sanitize_service(service, &self.options)
+        }) || pools.store_sanitized(label, |pool| {
+            sanitize::sanitize_pool(&pool.object, services.current_objects())
+        }) || (self.legacy_configs).store_sanitized(label, |config| {
+            config
+                .object
+                .filter_map_pools(|pool| sanitize::sanitize_pool(pool, services.current_objects()))
+        })
     }
 
-    /// What is to be said of watches that fail.
-    fn stale(&self) -> Vec<Note> {
-        let failing = self.watches().filter(|(_, _, error)| error.is_some());
-        let notes = grouped(failing).map(|(error, kinds)| Note {
+    /// Returns warnings about the watches that are failing.
+    fn watch_warnings(&self) -> Vec<Warning> {
+        let failing = self.watch_states().filter(|(_, _, error)| error.is_some());
+        let warnings = group_kinds_by_error(failing).map(|(error, kinds)| Warning {
             origin: Origin::Cluster,
             object: String::new(),
-            what: format!(
+            message: format!(
                 "{kinds} objects cannot be watched: {}; the last answer of the API server stays in \
                  force",
                 error.unwrap_or_default()
             ),
-            refused: false,
+            object_rejected: false,
         });
-        notes.collect()
+        warnings.collect()
     }
 }
 
-/// Kinds by what is wrong with their watches, in one line each.
-fn grouped<'a>(
+/// Groups kinds by their watch error, and joins the names in each group with commas.
+fn group_kinds_by_error<'a>(
     watches: impl Iterator<Item = (Cow<'static, str>, bool, Option<&'a str>)>,
 ) -> impl Iterator<Item = (Option<&'a str>, String)> {
     let mut kinds: BTreeMap<_, Vec<_>> = BTreeMap::new();
@@ -370,17 +420,17 @@ fn grouped<'a>(
     kinds.map(|(error, kinds)| (error, kinds.join(", ")))
 }
 
-/// Does the same with the tables of all kinds.
+/// Evaluates an expression once for the table of each kind.
 macro_rules! each {
-    ($kept:expr, $table:ident => $work:expr) => {
+    ($store:expr, $table:ident => $work:expr) => {
         each!(
-            $kept, $table => $work,
-            services endpoints slices nodes namespaces pools advertisements peers routes
-            communities profiles credentials legacy classes gateways tcp_routes udp_routes grants
+            $store, $table => $work,
+            services endpoints slices nodes namespaces pools l2_advertisements bgp_peers bgp_advertisements
+            communities bfd_profiles credentials legacy_configs gateway_classes gateways tcp_routes udp_routes reference_grants
         )
     };
-    ($kept:expr, $table:ident => $work:expr, $($kind:ident)*) => {{
-        let Kept { $($kind,)* terms: _, judged: _, refused: _ } = $kept;
+    ($store:expr, $table:ident => $work:expr, $($kind:ident)*) => {{
+        let ObjectStore { $($kind,)* options: _, last_validation: _, rejected_labels: _ } = $store;
         $({
             let $table = $kind;
             $work;
@@ -388,58 +438,60 @@ macro_rules! each {
     }};
 }
 
-impl Kept {
-    /// Each kind, whether it has been listed, and what is wrong with its watch.
-    fn watches(&self) -> impl Iterator<Item = (Cow<'static, str>, bool, Option<&str>)> {
+impl ObjectStore {
+    /// Returns, for each kind, its name, whether its initial list has completed, and its watch
+    /// error.
+    fn watch_states(&self) -> impl Iterator<Item = (Cow<'static, str>, bool, Option<&str>)> {
         let mut watches = Vec::new();
-        each!(self, table => watches.push((table.kind(), table.listed, table.error.as_deref())));
+        each!(self, table => watches.push((table.kind_name(), table.synced, table.watch_error.as_deref())));
         watches.into_iter()
     }
 
-    fn objects(&self, refused: &Refused) -> Objects {
+    fn objects_with_fallbacks(&self, fallbacks: &FallbacksByLabel) -> Objects {
         Objects {
-            services: self.services.counting(refused),
-            endpoints: self.endpoints.counting(refused),
-            slices: self.slices.counting(refused),
-            nodes: self.nodes.counting(refused),
-            namespaces: self.namespaces.counting(refused),
-            pools: self.pools.counting(refused),
-            advertisements: self.advertisements.counting(refused),
-            peers: self.peers.counting(refused),
-            routes: self.routes.counting(refused),
-            communities: self.communities.counting(refused),
-            profiles: self.profiles.counting(refused),
-            credentials: self.credentials.counting(refused),
-            legacy: self.legacy.counting(refused),
-            classes: self.classes.counting(refused),
-            gateways: self.gateways.counting(refused),
-            tcp_routes: self.tcp_routes.counting(refused),
-            udp_routes: self.udp_routes.counting(refused),
-            grants: self.grants.counting(refused),
+            services: self.services.with_fallbacks(fallbacks),
+            endpoints: self.endpoints.with_fallbacks(fallbacks),
+            slices: self.slices.with_fallbacks(fallbacks),
+            nodes: self.nodes.with_fallbacks(fallbacks),
+            namespaces: self.namespaces.with_fallbacks(fallbacks),
+            pools: self.pools.with_fallbacks(fallbacks),
+            l2_advertisements: self.l2_advertisements.with_fallbacks(fallbacks),
+            bgp_peers: self.bgp_peers.with_fallbacks(fallbacks),
+            bgp_advertisements: self.bgp_advertisements.with_fallbacks(fallbacks),
+            communities: self.communities.with_fallbacks(fallbacks),
+            bfd_profiles: self.bfd_profiles.with_fallbacks(fallbacks),
+            credentials: self.credentials.with_fallbacks(fallbacks),
+            legacy_configs: self.legacy_configs.with_fallbacks(fallbacks),
+            gateway_classes: self.gateway_classes.with_fallbacks(fallbacks),
+            gateways: self.gateways.with_fallbacks(fallbacks),
+            tcp_routes: self.tcp_routes.with_fallbacks(fallbacks),
+            udp_routes: self.udp_routes.with_fallbacks(fallbacks),
+            reference_grants: self.reference_grants.with_fallbacks(fallbacks),
         }
     }
 
-    fn keep(&mut self, refused: &Refused) {
-        each!(self, table => table.keep(refused));
+    fn record_valid_versions(&mut self, fallbacks: &FallbacksByLabel) {
+        each!(self, table => table.record_valid_versions(fallbacks));
     }
 
-    fn has(&self, label: &str) -> bool {
-        let mut has = false;
-        each!(self, table => has |= table.has(label));
-        has
+    fn contains(&self, label: &str) -> bool {
+        let mut found = false;
+        each!(self, table => found |= table.contains(label));
+        found
     }
 
-    /// See [`Table::was_valid`].
-    fn was_valid(&self, label: &str) -> Option<bool> {
-        let mut was = None;
-        each!(self, table => was = was.or(table.was_valid(label)));
-        was
+    /// Returns whether the labeled object is its own last valid version, or `None` if it has no
+    /// valid version.
+    fn is_last_valid_version(&self, label: &str) -> Option<bool> {
+        let mut result = None;
+        each!(self, table => result = result.or(table.is_last_valid_version(label)));
+        result
     }
 
-    fn since(&self, label: &str) -> Option<&Time> {
-        let mut since = None;
-        each!(self, table => since = since.or(table.since(label)));
-        since
+    fn last_modified(&self, label: &str) -> Option<&Time> {
+        let mut time = None;
+        each!(self, table => time = time.or(table.last_modified(label)));
+        time
     }
 }
 

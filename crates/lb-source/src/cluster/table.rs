@@ -1,4 +1,4 @@
-//! The objects of one kind, as a watch tells of them, and as they were when they were valid.
+//! Stores the current and the last valid versions of the objects of one kind.
 
 use std::{
     borrow::Cow,
@@ -9,137 +9,140 @@ use std::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::runtime::watcher::{self, Event};
 
-use super::kube_error::{answer, causes};
+use super::kube_error::{format_kube_error, format_status};
 use crate::{
-    Note,
-    object::{Key, Object, Sourced},
+    Warning,
+    object::{KubeObject, ObjectKey, Sourced},
 };
 
-/// HTTP's status of a kind that is not installed.
+/// The HTTP status returned for a kind whose CRD is not installed.
 pub(super) const NOT_FOUND: u16 = 404;
-/// The same of one that this account may not list.
+/// The HTTP status returned when the service account may not list a kind.
 pub(super) const FORBIDDEN: u16 = 403;
-/// The same of a watch that asks for what is not remembered any more.
+/// The HTTP status (410 Gone) returned when the resource version of a watch has expired.
 const EXPIRED: u16 = 410;
 
-/// The objects of one kind.
+/// The cached objects of one kind, their fallback versions, and the state of their watch.
 #[derive(Debug)]
-pub(super) struct Table<T> {
-    /// What HTTP's status is where there are none, and need not be.
-    pub(super) absent: &'static [u16],
-    /// As the API server has them.
-    objects: BTreeMap<Key, Arc<Sourced<T>>>,
-    /// What counts in place of those that are not valid and never were.
-    bare: BTreeMap<Key, Arc<Sourced<T>>>,
-    /// What those counted as the last time that did not count as they are here; none: as nothing.
-    former: BTreeMap<Key, Option<Arc<Sourced<T>>>>,
-    /// A list that is not complete yet.
-    coming: BTreeMap<Key, Arc<Sourced<T>>>,
-    /// Whether there has been a complete one.
-    pub(super) listed: bool,
-    /// What is wrong with its watch.
-    pub(super) error: Option<String>,
+pub(super) struct ObjectTable<T> {
+    /// HTTP status codes that mean that this optional kind is unavailable, and are not errors.
+    pub(super) absent_status_codes: &'static [u16],
+    /// The current objects, as the API server reports them.
+    objects: BTreeMap<ObjectKey, Arc<Sourced<T>>>,
+    /// Sanitized fallbacks for invalid objects that have no usable last valid version.
+    sanitized: BTreeMap<ObjectKey, Arc<Sourced<T>>>,
+    /// The last valid version of each object that has since changed or was rejected. `None` means
+    /// that the object has no valid version.
+    last_valid: BTreeMap<ObjectKey, Option<Arc<Sourced<T>>>>,
+    /// The objects received so far from a list request that is still in progress.
+    pending_list: BTreeMap<ObjectKey, Arc<Sourced<T>>>,
+    /// Whether the initial list has completed.
+    pub(super) synced: bool,
+    /// The current error of the watch, if it is failing.
+    pub(super) watch_error: Option<String>,
 }
 
-/// What a watch told of objects of one kind.
-pub(super) type Told<T> = Result<Event<Named<T>>, watcher::Error>;
+/// An event or an error from the watch of one kind.
+pub(super) type WatchResult<T> = Result<Event<KeyedObject<T>>, watcher::Error>;
 
-/// An object by its name.
-pub(super) type Named<T> = (Key, Arc<Sourced<T>>);
+/// An object paired with its namespace and name.
+pub(super) type KeyedObject<T> = (ObjectKey, Arc<Sourced<T>>);
 
-/// What counts in place of an object that is not valid.
+/// The replacement that is translated in place of an invalid object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Instead {
-    /// What it was when it was.
-    Former,
-    /// What is left without that which may be wrong.
-    Bare,
-    /// Nothing.
-    Nothing,
+pub(super) enum Fallback {
+    /// The last valid version of the object.
+    LastValid,
+    /// The object with its possibly invalid fields removed.
+    Sanitized,
+    /// No replacement: the object is left out.
+    Ignored,
 }
 
-/// By what messages call an object.
-pub(super) type Refused = BTreeMap<String, Instead>;
+/// The fallback for each rejected object, keyed by its label (`Kind namespace/name`).
+pub(super) type FallbacksByLabel = BTreeMap<String, Fallback>;
 
-impl<T> Default for Table<T> {
+impl<T> Default for ObjectTable<T> {
     fn default() -> Self {
         Self {
-            absent: &[],
+            absent_status_codes: &[],
             objects: BTreeMap::new(),
-            bare: BTreeMap::new(),
-            former: BTreeMap::new(),
-            coming: BTreeMap::new(),
-            listed: false,
-            error: None,
+            sanitized: BTreeMap::new(),
+            last_valid: BTreeMap::new(),
+            pending_list: BTreeMap::new(),
+            synced: false,
+            watch_error: None,
         }
     }
 }
 
-impl<T: Object> Table<T> {
-    pub(super) fn kind(&self) -> Cow<'static, str> {
+impl<T: KubeObject> ObjectTable<T> {
+    pub(super) fn kind_name(&self) -> Cow<'static, str> {
         T::kind_name()
     }
 
-    /// Makes these its objects. Of two of one name that one counts which did before, or else the first.
-    pub(super) fn read(&mut self, objects: &[Arc<Sourced<T>>], notes: &mut Vec<Note>) {
-        let _ = self.take(Ok(Event::Init));
+    /// Replaces all objects, and warns about duplicate names. Of two duplicates, the one that was
+    /// already stored wins, or else the first.
+    pub(super) fn replace_all(&mut self, objects: &[Arc<Sourced<T>>], warnings: &mut Vec<Warning>) {
+        let _ = self.apply_event(Ok(Event::Init));
         for object in objects {
             let key = object.object.key();
-            let Some(first) = self.coming.get_mut(&key) else {
-                self.coming.insert(key, Arc::clone(object));
+            let Some(first) = self.pending_list.get_mut(&key) else {
+                self.pending_list.insert(key, Arc::clone(object));
                 continue;
             };
-            let mut other = Arc::clone(object);
-            let counted = self.objects.get(&key);
-            if counted.is_some_and(|it| it.origin == object.origin) {
-                std::mem::swap(first, &mut other);
+            let mut duplicate = Arc::clone(object);
+            let stored = self.objects.get(&key);
+            if stored.is_some_and(|stored| stored.origin == object.origin) {
+                std::mem::swap(first, &mut duplicate);
             }
-            notes.push(Note {
-                origin: other.origin.clone(),
-                object: label::<T>(&key),
-                what: format!(
+            warnings.push(Warning {
+                origin: duplicate.origin.clone(),
+                object: object_label::<T>(&key),
+                message: format!(
                     "it is already defined at {}; remove or rename one of the two; until then it \
                      is ignored",
                     first.origin
                 ),
-                refused: true,
+                object_rejected: true,
             });
         }
-        let _ = self.take(Ok(Event::InitDone));
+        let _ = self.apply_event(Ok(Event::InitDone));
     }
 
-    /// Takes what its watch told; says whether anything is another now.
-    pub(super) fn take(&mut self, told: Told<T>) -> bool {
-        match told {
-            Ok(Event::Init) => self.coming.clear(),
+    /// Applies a watch event or error. Returns whether the objects or the state of the watch
+    /// changed.
+    pub(super) fn apply_event(&mut self, event: WatchResult<T>) -> bool {
+        match event {
+            Ok(Event::Init) => self.pending_list.clear(),
             Ok(Event::InitApply((name, object))) => {
-                self.coming.insert(name, object);
+                self.pending_list.insert(name, object);
             }
             Ok(Event::InitDone) => {
                 let before = std::mem::take(&mut self.objects);
-                self.objects = std::mem::take(&mut self.coming);
-                for name in self.objects.keys().filter(|it| !before.contains_key(it)) {
-                    self.former.entry(name.clone()).or_insert(None);
+                self.objects = std::mem::take(&mut self.pending_list);
+                for name in self.objects.keys().filter(|key| !before.contains_key(key)) {
+                    self.last_valid.entry(name.clone()).or_insert(None);
                 }
                 for (name, object) in before {
-                    self.former.entry(name).or_insert(Some(object));
+                    self.last_valid.entry(name).or_insert(Some(object));
                 }
-                // What counted as nothing and is nothing now.
+                // Forget deleted objects that never had a valid version.
                 let objects = &self.objects;
-                self.former
-                    .retain(|name, it| it.is_some() || objects.contains_key(name));
-                (self.listed, self.error) = (true, None);
+                self.last_valid
+                    .retain(|name, version| version.is_some() || objects.contains_key(name));
+                (self.synced, self.watch_error) = (true, None);
                 return true;
             }
             Ok(Event::Apply((name, object))) => {
                 let before = self.objects.insert(name.clone(), object);
-                self.former.entry(name).or_insert(before);
+                self.last_valid.entry(name).or_insert(before);
                 return true;
             }
             Ok(Event::Delete((name, _))) => {
                 let before = self.objects.remove(&name);
-                let was_there = before.is_some();
-                match self.former.entry(name) {
+                let existed = before.is_some();
+                match self.last_valid.entry(name) {
                     Entry::Vacant(entry) => {
                         entry.insert(before);
                     }
@@ -148,20 +151,26 @@ impl<T: Object> Table<T> {
                     }
                     Entry::Occupied(_) => {}
                 }
-                return was_there;
+                return existed;
             }
-            // Its objects were deleted before the kind was.
-            Err(error) if self.objects.is_empty() && is_one_of(&error, self.absent) => {
-                let known = std::mem::replace(&mut self.listed, true);
-                return self.error.take().is_some() || !known;
+            // An optional kind is unavailable. If its CRD was removed, its objects were deleted
+            // first.
+            Err(error)
+                if self.objects.is_empty() && has_status_code(&error, self.absent_status_codes) =>
+            {
+                let was_synced = std::mem::replace(&mut self.synced, true);
+                return self.watch_error.take().is_some() || !was_synced;
             }
-            // It has fallen behind, and lists them all again, which is no fault.
+            // The watch has fallen behind and lists all objects again. This is not an error.
             Err(watcher::Error::WatchError(status)) if status.code == EXPIRED => {}
             Err(error) => {
-                let error = said(&error);
-                let differs = self.error.as_ref().is_none_or(|it| !is_alike(it, &error));
+                let error = format_watch_error(&error);
+                let differs = self
+                    .watch_error
+                    .as_ref()
+                    .is_none_or(|previous| !equal_ignoring_digits(previous, &error));
                 if differs {
-                    self.error = Some(error);
+                    self.watch_error = Some(error);
                 }
                 return differs;
             }
@@ -169,131 +178,142 @@ impl<T: Object> Table<T> {
         false
     }
 
-    /// The objects as the API server has them, also those that are not valid.
-    pub(super) fn all(&self) -> impl Iterator<Item = &Arc<Sourced<T>>> {
+    /// Returns the current version of every object, including invalid ones.
+    pub(super) fn current_objects(&self) -> impl Iterator<Item = &Arc<Sourced<T>>> {
         self.objects.values()
     }
 
-    /// The object that messages call so.
-    fn find(&self, label: &str) -> Option<(&Key, &Arc<Sourced<T>>)> {
+    /// Looks up an object by its label, such as `Service default/web`.
+    fn find_by_label(&self, label: &str) -> Option<(&ObjectKey, &Arc<Sourced<T>>)> {
         let name = label.strip_prefix(&*T::kind_name())?.strip_prefix(' ')?;
         let (namespace, name) = name.split_once('/').unwrap_or(("", name));
-        self.objects.get_key_value(&Key {
+        self.objects.get_key_value(&ObjectKey {
             namespace: namespace.to_owned(),
             name: name.to_owned(),
         })
     }
 
-    /// Whether there is one.
-    pub(super) fn has(&self, label: &str) -> bool {
-        self.find(label).is_some()
+    /// Returns whether an object with this label exists.
+    pub(super) fn contains(&self, label: &str) -> bool {
+        self.find_by_label(label).is_some()
     }
 
-    /// The objects that count.
-    pub(super) fn counting(&self, refused: &Refused) -> Vec<Arc<Sourced<T>>> {
+    /// Returns the objects to translate, with each rejected object replaced by its fallback.
+    pub(super) fn with_fallbacks(&self, fallbacks: &FallbacksByLabel) -> Vec<Arc<Sourced<T>>> {
         let objects = self.objects.iter();
-        let counting = objects.filter_map(|(name, object)| self.instead(name, object, refused));
-        counting.cloned().collect()
+        let effective =
+            objects.filter_map(|(name, object)| self.effective_version(name, object, fallbacks));
+        effective.cloned().collect()
     }
 
-    fn instead<'a>(
+    fn effective_version<'a>(
         &'a self,
-        key: &Key,
+        key: &ObjectKey,
         object: &'a Arc<Sourced<T>>,
-        refused: &Refused,
+        fallbacks: &FallbacksByLabel,
     ) -> Option<&'a Arc<Sourced<T>>> {
-        if refused.is_empty() {
+        if fallbacks.is_empty() {
             return Some(object);
         }
-        match refused.get(&label::<T>(key)) {
+        match fallbacks.get(&object_label::<T>(key)) {
             None => Some(object),
-            Some(Instead::Former) => self.valid(key, object),
-            Some(Instead::Bare) => self.bare.get(key),
-            Some(Instead::Nothing) => None,
+            Some(Fallback::LastValid) => self.last_valid_version(key, object),
+            Some(Fallback::Sanitized) => self.sanitized.get(key),
+            Some(Fallback::Ignored) => None,
         }
     }
 
-    /// What an object counted as the last time.
-    fn valid<'a>(&'a self, name: &Key, object: &'a Arc<Sourced<T>>) -> Option<&'a Arc<Sourced<T>>> {
-        match self.former.get(name) {
-            Some(former) => former.as_ref(),
+    /// Returns the last valid version of an object, which may be the current one.
+    fn last_valid_version<'a>(
+        &'a self,
+        name: &ObjectKey,
+        object: &'a Arc<Sourced<T>>,
+    ) -> Option<&'a Arc<Sourced<T>>> {
+        match self.last_valid.get(name) {
+            Some(last_valid) => last_valid.as_ref(),
             None => Some(object),
         }
     }
 
-    /// Remembers which ones counted.
-    pub(super) fn keep(&mut self, refused: &Refused) {
-        let objects = self.objects.iter().filter(|_| !refused.is_empty());
-        let others = objects.filter_map(|(name, object)| {
-            let counts = match refused.get(&label::<T>(name)) {
-                // It never was in that state: what is left of it is worked out anew each time.
-                Some(Instead::Bare) => None,
-                _ => self.instead(name, object, refused),
+    /// Records the version of each object that was just accepted as its last valid version.
+    pub(super) fn record_valid_versions(&mut self, fallbacks: &FallbacksByLabel) {
+        let objects = self.objects.iter().filter(|_| !fallbacks.is_empty());
+        let replaced = objects.filter_map(|(name, object)| {
+            let accepted = match fallbacks.get(&object_label::<T>(name)) {
+                // A sanitized version never existed in the cluster, so it is recomputed every time.
+                Some(Fallback::Sanitized) => None,
+                _ => self.effective_version(name, object, fallbacks),
             };
-            let same = counts.is_some_and(|it| Arc::ptr_eq(it, object));
-            (!same).then(|| (name.clone(), counts.cloned()))
+            let is_current = accepted.is_some_and(|version| Arc::ptr_eq(version, object));
+            (!is_current).then(|| (name.clone(), accepted.cloned()))
         });
-        self.former = others.collect();
-        let former = &self.former;
-        self.bare.retain(|name, _| former.contains_key(name));
+        self.last_valid = replaced.collect();
+        let last_valid = &self.last_valid;
+        self.sanitized
+            .retain(|name, _| last_valid.contains_key(name));
     }
 
-    /// Makes what is left of what is called so; false where nothing is.
-    pub(super) fn strip(
+    /// Stores the sanitized version of the labeled object. Returns `false` if there is no such
+    /// object or `sanitize` returns `None`.
+    pub(super) fn store_sanitized(
         &mut self,
         label: &str,
-        strip: impl FnOnce(&Sourced<T>) -> Option<T>,
+        sanitize: impl FnOnce(&Sourced<T>) -> Option<T>,
     ) -> bool {
-        let bare = self.find(label).and_then(|(name, whole)| {
-            let (origin, object) = (whole.origin.clone(), strip(whole)?);
+        let sanitized = self.find_by_label(label).and_then(|(name, original)| {
+            let (origin, object) = (original.origin.clone(), sanitize(original)?);
             Some((name.clone(), Arc::new(Sourced { origin, object })))
         });
-        let is_left = bare.is_some();
-        self.bare.extend(bare);
-        is_left
+        let is_sanitized = sanitized.is_some();
+        self.sanitized.extend(sanitized);
+        is_sanitized
     }
 
-    /// Since when what is called so asks for what it does.
-    pub(super) fn since(&self, label: &str) -> Option<&Time> {
-        self.find(label)?.1.object.since()
+    /// Returns the time of the last spec change of the labeled object.
+    pub(super) fn last_modified(&self, label: &str) -> Option<&Time> {
+        self.find_by_label(label)?.1.object.last_modified()
     }
 
-    /// Whether what is called so is the very one that was valid; none where none was.
-    pub(super) fn was_valid(&self, label: &str) -> Option<bool> {
-        let (name, now) = self.find(label)?;
-        Some(Arc::ptr_eq(self.valid(name, now)?, now))
+    /// Returns whether the labeled object is its own last valid version, or `None` if it has no
+    /// valid version.
+    pub(super) fn is_last_valid_version(&self, label: &str) -> Option<bool> {
+        let (name, current) = self.find_by_label(label)?;
+        Some(Arc::ptr_eq(
+            self.last_valid_version(name, current)?,
+            current,
+        ))
     }
 }
 
-/// What messages call an object.
-pub(super) fn label<T: Object>(key: &Key) -> String {
+/// Returns the label that identifies an object in messages, such as `Service default/web`.
+pub(super) fn object_label<T: KubeObject>(key: &ObjectKey) -> String {
     format!("{} {key}", T::kind_name())
 }
 
-pub(super) fn is_one_of(error: &watcher::Error, absent: &[u16]) -> bool {
+pub(super) fn has_status_code(error: &watcher::Error, codes: &[u16]) -> bool {
     let listing = match error {
         watcher::Error::InitialListFailed(error) => error,
         watcher::Error::WatchStartFailed(error) => error,
         _ => return false,
     };
-    matches!(listing, kube::Error::Api(status) if absent.contains(&status.code))
+    matches!(listing, kube::Error::Api(status) if codes.contains(&status.code))
 }
 
-/// What an error says, in one line.
-fn said(error: &watcher::Error) -> String {
+/// Formats a watch error as a single line.
+fn format_watch_error(error: &watcher::Error) -> String {
     match error {
         watcher::Error::InitialListFailed(error)
         | watcher::Error::WatchStartFailed(error)
-        | watcher::Error::WatchFailed(error) => causes(error),
-        watcher::Error::WatchError(status) => answer(status),
+        | watcher::Error::WatchFailed(error) => format_kube_error(error),
+        watcher::Error::WatchError(status) => format_status(status),
         watcher::Error::NoResourceVersion => error.to_string(),
     }
 }
 
-/// Whether two errors say the same but for how long it has been so.
-fn is_alike(one: &str, other: &str) -> bool {
-    let words = |text: &str| text.replace(|c: char| c.is_ascii_digit(), "");
-    words(one) == words(other)
+/// Returns whether two error messages are equal apart from numbers, such as elapsed times.
+fn equal_ignoring_digits(left: &str, right: &str) -> bool {
+    let without_digits = |text: &str| text.replace(|c: char| c.is_ascii_digit(), "");
+    without_digits(left) == without_digits(right)
 }
 
 #[cfg(test)]
@@ -303,45 +323,45 @@ mod tests {
     use super::*;
     use crate::Origin;
 
-    fn thing(name: &str) -> (Key, Arc<Sourced<Namespace>>) {
+    fn keyed_namespace(name: &str) -> (ObjectKey, Arc<Sourced<Namespace>>) {
         let mut object = Namespace::default();
         object.metadata.name = Some(name.to_owned());
         let origin = Origin::Cluster;
         (object.key(), Arc::new(Sourced { origin, object }))
     }
 
-    fn applied(of: &str) -> Told<Namespace> {
-        Ok(Event::Apply(thing(of)))
+    fn apply_event(name: &str) -> WatchResult<Namespace> {
+        Ok(Event::Apply(keyed_namespace(name)))
     }
 
-    fn deleted(of: &str) -> Told<Namespace> {
-        Ok(Event::Delete(thing(of)))
+    fn delete_event(name: &str) -> WatchResult<Namespace> {
+        Ok(Event::Delete(keyed_namespace(name)))
     }
 
     #[test]
-    fn of_what_came_and_went_nothing_is_remembered_and_of_what_counted_all() {
-        let mut table = Table::default();
-        table.take(applied("kept"));
-        table.keep(&Refused::new());
-        table.take(applied("kept"));
-        assert_eq!(table.was_valid("Namespace kept"), Some(false));
-        // Where nothing is valid for long, names come and go.
+    fn short_lived_objects_are_forgotten_but_last_valid_versions_are_retained() {
+        let mut table = ObjectTable::default();
+        table.apply_event(apply_event("kept"));
+        table.record_valid_versions(&FallbacksByLabel::new());
+        table.apply_event(apply_event("kept"));
+        assert_eq!(table.is_last_valid_version("Namespace kept"), Some(false));
+        // Objects are created and deleted during a long period without a successful validation.
         for n in 0..100 {
-            table.take(applied(&n.to_string()));
-            table.take(deleted(&n.to_string()));
-            table.take(Ok(Event::Init));
-            table.take(applied(&n.to_string()));
-            table.take(Ok(Event::InitDone));
+            table.apply_event(apply_event(&n.to_string()));
+            table.apply_event(delete_event(&n.to_string()));
+            table.apply_event(Ok(Event::Init));
+            table.apply_event(apply_event(&n.to_string()));
+            table.apply_event(Ok(Event::InitDone));
         }
-        assert_eq!(table.former.len(), 1, "{:?}", table.former);
-        table.take(applied("kept"));
-        assert_eq!(table.was_valid("Namespace kept"), Some(false));
-        table.take(deleted("kept"));
-        table.take(applied("kept"));
+        assert_eq!(table.last_valid.len(), 1, "{:?}", table.last_valid);
+        table.apply_event(apply_event("kept"));
+        assert_eq!(table.is_last_valid_version("Namespace kept"), Some(false));
+        table.apply_event(delete_event("kept"));
+        table.apply_event(apply_event("kept"));
         assert_eq!(
-            table.was_valid("Namespace kept"),
+            table.is_last_valid_version("Namespace kept"),
             Some(false),
-            "it was another"
+            "the recreated object is not the last valid version"
         );
     }
 }

@@ -1,4 +1,4 @@
-//! One watch for each kind, and what they tell as changes of what is [`Kept`].
+//! Runs one watch per resource kind, and turns the events into changes to the [`ObjectStore`].
 
 use std::{convert::identity, sync::Arc, time::Duration};
 
@@ -25,83 +25,124 @@ use serde::de::DeserializeOwned;
 use tokio::{sync::Notify, time::sleep};
 
 use super::{
-    store::Kept,
-    table::{NOT_FOUND, Named, Table, is_one_of},
+    store::ObjectStore,
+    table::{KeyedObject, NOT_FOUND, ObjectTable, has_status_code},
 };
 use crate::{
     Origin,
-    gateway::types::{self, Spec},
+    gateway::types::{self, ResourceSpec},
     metallb::{self, legacy, password_secret},
-    object::{Object, Sourced},
+    object::{KubeObject, Sourced},
 };
 
-/// What a watch told; says whether anything is another now.
-pub(super) type Change = Box<dyn FnOnce(&mut Kept) -> bool + Send>;
+/// A closure that applies one watch event to the store and returns whether anything changed.
+pub(super) type StoreChange = Box<dyn FnOnce(&mut ObjectStore) -> bool + Send>;
 
-/// The longest pause before what has failed is tried again.
-const LONGEST: Duration = Duration::from_secs(30);
-/// The longest pause while the pools' CRD is missing. The controller installs it after the agents
-/// have started.
-const AWAITING_CRD: Duration = Duration::from_secs(2);
-/// After so many seconds a watch ends and is begun anew where it was: sooner than the client takes
-/// the silence of an API server for its end.
-pub(super) const WATCH: u32 = 25;
-/// What another proxy serves is not ours, as kube-proxy has it.
-const OURS: &str = "!service.kubernetes.io/service-proxy-name";
-/// Slices of headless Services lead nowhere.
-const SERVED: &str = "!service.kubernetes.io/service-proxy-name,!service.kubernetes.io/headless";
+/// Maximum backoff before a failed watch is retried.
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
+/// Maximum backoff while the IPAddressPool CRD is missing. The controller installs it after the
+/// agents have started.
+const MISSING_CRD_BACKOFF: Duration = Duration::from_secs(2);
+/// Seconds after which a watch ends and resumes from its last resource version. Must be shorter
+/// than the client's read timeout.
+pub(super) const WATCH_TIMEOUT_SECS: u32 = 25;
+/// Label selector that excludes Services handled by another service proxy, as kube-proxy does.
+const SERVICE_SELECTOR: &str = "!service.kubernetes.io/service-proxy-name";
+/// Label selector that excludes the EndpointSlices of other proxies and of headless Services.
+const SLICE_SELECTOR: &str =
+    "!service.kubernetes.io/service-proxy-name,!service.kubernetes.io/headless";
 
-/// The API server, and word that it answers again: who waits after a failure need not wait any longer.
-struct Server {
+/// The API client shared by all watches, and a signal that ends their backoff once any watch
+/// recovers.
+struct WatchContext {
     client: Client,
-    back: Arc<Notify>,
+    recovered: Arc<Notify>,
 }
 
-/// The changes of all kinds.
-pub(super) fn all(client: &Client) -> impl Stream<Item = Change> + Unpin + use<> {
-    let server = &Server {
+/// Starts the watches of all kinds and merges their changes into one stream.
+pub(super) fn watch_all_kinds(client: &Client) -> impl Stream<Item = StoreChange> + Unpin + use<> {
+    let context = &WatchContext {
         client: client.clone(),
-        back: Arc::default(),
+        recovered: Arc::default(),
     };
-    let every = Config::default().timeout(WATCH);
-    let (ours, served) = (every.clone().labels(OURS), every.clone().labels(SERVED));
-    let (namespace, name) = (metallb::NAMESPACE, legacy::CONFIG_MAP);
+    let unfiltered = Config::default().timeout(WATCH_TIMEOUT_SECS);
+    let (services, slices) = (
+        unfiltered.clone().labels(SERVICE_SELECTOR),
+        unfiltered.clone().labels(SLICE_SELECTOR),
+    );
+    let (namespace, name) = (metallb::NAMESPACE, legacy::CONFIG_MAP_NAME);
     let legacy = format!("metadata.namespace={namespace},metadata.name={name}");
-    let legacy = every.clone().fields(&legacy);
+    let legacy = unfiltered.clone().fields(&legacy);
     select_all([
-        kind(server, &ours, |it| &mut it.services, identity),
-        kind(server, &served, |it| &mut it.slices, EndpointSlice::into),
-        kind(server, &every, |it| &mut it.nodes, small),
-        kind(server, &every, |it| &mut it.namespaces, identity),
-        kind(server, &every, |it| &mut it.pools, identity),
-        kind(server, &every, |it| &mut it.advertisements, identity),
-        kind(server, &every, |it| &mut it.peers, identity),
-        kind(server, &every, |it| &mut it.routes, identity),
-        kind(server, &every, |it| &mut it.communities, identity),
-        kind(server, &every, |it| &mut it.profiles, identity),
-        of(
-            server,
+        watch_cluster_wide(context, &services, |store| &mut store.services, identity),
+        watch_cluster_wide(
+            context,
+            &slices,
+            |store| &mut store.slices,
+            EndpointSlice::into,
+        ),
+        watch_cluster_wide(context, &unfiltered, |store| &mut store.nodes, trim_node),
+        watch_cluster_wide(
+            context,
+            &unfiltered,
+            |store| &mut store.namespaces,
+            identity,
+        ),
+        watch_cluster_wide(context, &unfiltered, |store| &mut store.pools, identity),
+        watch_cluster_wide(
+            context,
+            &unfiltered,
+            |store| &mut store.l2_advertisements,
+            identity,
+        ),
+        watch_cluster_wide(context, &unfiltered, |store| &mut store.bgp_peers, identity),
+        watch_cluster_wide(
+            context,
+            &unfiltered,
+            |store| &mut store.bgp_advertisements,
+            identity,
+        ),
+        watch_cluster_wide(
+            context,
+            &unfiltered,
+            |store| &mut store.communities,
+            identity,
+        ),
+        watch_cluster_wide(
+            context,
+            &unfiltered,
+            |store| &mut store.bfd_profiles,
+            identity,
+        ),
+        watch_with_backoff(
+            context,
             (
                 Api::<Secret>::namespaced(client.clone(), metallb::NAMESPACE),
                 None,
             ),
-            &every
+            &unfiltered
                 .clone()
-                .fields(&format!("type={}", password_secret::TYPE)),
-            |it| &mut it.credentials,
+                .fields(&format!("type={}", password_secret::SECRET_TYPE)),
+            |store| &mut store.credentials,
             Secret::into,
         ),
-        kind(server, &legacy, |it| &mut it.legacy, ConfigMap::into),
-        gateway(server, &every, |it| &mut it.classes),
-        gateway(server, &every, |it| &mut it.gateways),
-        gateway(server, &every, |it| &mut it.tcp_routes),
-        gateway(server, &every, |it| &mut it.udp_routes),
-        gateway(server, &every, |it| &mut it.grants),
+        watch_cluster_wide(
+            context,
+            &legacy,
+            |store| &mut store.legacy_configs,
+            ConfigMap::into,
+        ),
+        watch_gateway_kind(context, &unfiltered, |store| &mut store.gateway_classes),
+        watch_gateway_kind(context, &unfiltered, |store| &mut store.gateways),
+        watch_gateway_kind(context, &unfiltered, |store| &mut store.tcp_routes),
+        watch_gateway_kind(context, &unfiltered, |store| &mut store.udp_routes),
+        watch_gateway_kind(context, &unfiltered, |store| &mut store.reference_grants),
     ])
 }
 
-/// A Node without the names of all images that it has, which are most of it.
-fn small(mut node: Node) -> Node {
+/// Removes the image list and system info from a Node to save memory. The image list is most of the
+/// object.
+fn trim_node(mut node: Node) -> Node {
     if let Some(status) = &mut node.status {
         status.images = None;
         status.node_info = None;
@@ -109,153 +150,167 @@ fn small(mut node: Node) -> Node {
     node
 }
 
-/// The changes of one kind. After an error, which a watch that goes on would not take back, all
-/// objects are listed anew: after a while, the longer the oftener that fails.
-fn kind<K, T>(
-    server: &Server,
+/// Watches one resource kind in all namespaces.
+fn watch_cluster_wide<K, T>(
+    context: &WatchContext,
     config: &Config,
-    table: fn(&mut Kept) -> &mut Table<T>,
-    read: fn(K) -> T,
-) -> BoxStream<'static, Change>
+    table: fn(&mut ObjectStore) -> &mut ObjectTable<T>,
+    convert: fn(K) -> T,
+) -> BoxStream<'static, StoreChange>
 where
     K: Resource<DynamicType = ()> + Clone + std::fmt::Debug + DeserializeOwned + Send + 'static,
-    T: Object + Send + Sync + 'static,
+    T: KubeObject + Send + Sync + 'static,
 {
-    of(
-        server,
-        (Api::all(server.client.clone()), None),
+    watch_with_backoff(
+        context,
+        (Api::all(context.client.clone()), None),
         config,
         table,
-        read,
+        convert,
     )
 }
 
-/// The same of a part of them.
-fn of<K, T>(
-    server: &Server,
+/// Watches the objects of one API and returns their changes. After an error, lists all objects
+/// again with exponential backoff, because a resumed watch would not clear the error.
+fn watch_with_backoff<K, T>(
+    context: &WatchContext,
     versions: (Api<K>, Option<Api<K>>),
     config: &Config,
-    table: fn(&mut Kept) -> &mut Table<T>,
-    read: fn(K) -> T,
-) -> BoxStream<'static, Change>
+    table: fn(&mut ObjectStore) -> &mut ObjectTable<T>,
+    convert: fn(K) -> T,
+) -> BoxStream<'static, StoreChange>
 where
     K: Resource + Clone + std::fmt::Debug + DeserializeOwned + Send + 'static,
-    T: Object + Send + Sync + 'static,
+    T: KubeObject + Send + Sync + 'static,
 {
     let config = config.clone();
-    let begin = move || {
-        let (api, config) = (stream::once(served(versions.clone())), config.clone());
+    let start_watch = move || {
+        let (api, config) = (
+            stream::once(select_api_version(versions.clone())),
+            config.clone(),
+        );
         api.flat_map(move |api| watcher::watcher(api, config.clone()))
             .boxed()
     };
-    let watch = (begin(), DefaultBackoff::default(), false, begin);
-    let back = Arc::clone(&server.back);
+    let watch = (start_watch(), DefaultBackoff::default(), false, start_watch);
+    let recovered = Arc::clone(&context.recovered);
     stream::unfold(
         watch,
-        move |(mut events, mut backoff, mut failed, begin)| {
-            let back = Arc::clone(&back);
+        move |(mut events, mut backoff, mut failed, start_watch)| {
+            let recovered = Arc::clone(&recovered);
             async move {
-                let told = events.next().await?;
-                match &told {
-                    // It is the beginning of an attempt.
+                let result = events.next().await?;
+                match &result {
+                    // `Init` only marks the start of an attempt, so it does not reset the backoff.
                     Ok(Event::Init) => {}
                     Ok(_) => {
                         backoff.reset();
                         if std::mem::take(&mut failed) {
-                            back.notify_waiters();
+                            recovered.notify_waiters();
                         }
                     }
                     Err(error) => {
                         failed = true;
-                        let mut pause = backoff.next().unwrap_or(LONGEST);
-                        if T::kind_name() == "IPAddressPool" && is_one_of(error, &[NOT_FOUND]) {
-                            pause = pause.min(AWAITING_CRD);
+                        let mut pause = backoff.next().unwrap_or(MAX_BACKOFF);
+                        if T::kind_name() == "IPAddressPool" && has_status_code(error, &[NOT_FOUND])
+                        {
+                            pause = pause.min(MISSING_CRD_BACKOFF);
                         }
                         let pause = sleep(pause);
                         let pause = async move {
                             tokio::select! {
                                 () = pause => {}
-                                () = back.notified() => {}
+                                () = recovered.notified() => {}
                             }
                         };
-                        // What was told is passed on at once, and the pause comes before the next one.
+                        // Deliver the error immediately, and wait for the backoff before the next
+                        // event.
                         events = stream::once(pause)
                             .filter_map(|()| future::ready(None))
-                            .chain(begin())
+                            .chain(start_watch())
                             .boxed();
                     }
                 }
-                Some((told, (events, backoff, failed, begin)))
+                Some((result, (events, backoff, failed, start_watch)))
             }
         },
     )
-    .map(move |told| {
-        let told = told.map(|event| match event {
+    .map(move |result| {
+        let result = result.map(|event| match event {
             Event::Init => Event::Init,
-            Event::InitApply(object) => Event::InitApply(sourced(object, read)),
+            Event::InitApply(object) => Event::InitApply(to_keyed_object(object, convert)),
             Event::InitDone => Event::InitDone,
-            Event::Apply(object) => Event::Apply(sourced(object, read)),
-            Event::Delete(object) => Event::Delete(sourced(object, read)),
+            Event::Apply(object) => Event::Apply(to_keyed_object(object, convert)),
+            Event::Delete(object) => Event::Delete(to_keyed_object(object, convert)),
         });
-        Box::new(move |kept: &mut Kept| table(kept).take(told)) as Change
+        Box::new(move |store: &mut ObjectStore| table(store).apply_event(result)) as StoreChange
     })
     .boxed()
 }
 
-/// The changes of a kind of the Gateway API.
-fn gateway<S>(
-    server: &Server,
+/// Watches one Gateway API kind, in version `v1` or in the older version that the CRD serves.
+fn watch_gateway_kind<S>(
+    context: &WatchContext,
     config: &Config,
-    table: fn(&mut Kept) -> &mut Table<types::Resource<S>>,
-) -> BoxStream<'static, Change>
+    table: fn(&mut ObjectStore) -> &mut ObjectTable<types::Resource<S>>,
+) -> BoxStream<'static, StoreChange>
 where
-    S: Spec + Clone + Default + std::fmt::Debug + DeserializeOwned + Send + Sync + 'static,
+    S: ResourceSpec + Clone + Default + std::fmt::Debug + DeserializeOwned + Send + Sync + 'static,
 {
-    let api = |version| Api::all_with(server.client.clone(), &version);
-    of(
-        server,
-        (api("v1"), S::OLDER.map(api)),
+    let api = |version| Api::all_with(context.client.clone(), &version);
+    watch_with_backoff(
+        context,
+        (api("v1"), S::FALLBACK_VERSION.map(api)),
         config,
         table,
         identity,
     )
 }
 
-/// Chooses between two versions of a kind, before the watch can report the kind as absent.
-async fn served<K>((newest, older): (Api<K>, Option<Api<K>>)) -> Api<K>
+/// Returns the older API version if the server does not serve the newest one, so that the watch
+/// does not report the kind as missing.
+async fn select_api_version<K>((newest, older): (Api<K>, Option<Api<K>>)) -> Api<K>
 where
     K: Clone + std::fmt::Debug + DeserializeOwned,
 {
     let Some(older) = older else { return newest };
     match newest.list(&ListParams::default().limit(1)).await {
         Err(kube::Error::Api(status)) if status.code == NOT_FOUND => older,
-        // The watch meets any other error again, and reports it.
+        // The watch will get any other error again and report it.
         _ => newest,
     }
 }
 
-/// An object by its name. Who wrote what of it is as much again as the object: only the time counts
-/// at which somebody changed last what it asks for.
-pub(super) fn sourced<K: Resource, T: Object>(mut object: K, read: fn(K) -> T) -> Named<T> {
+/// Converts an object to its stored form and pairs it with its key. Reduces `managedFields`, which
+/// is as large as the rest of the object, to the time of the last spec change.
+pub(super) fn to_keyed_object<K: Resource, T: KubeObject>(
+    mut object: K,
+    convert: fn(K) -> T,
+) -> KeyedObject<T> {
     let metadata = object.meta_mut();
-    let written = metadata.managed_fields.take();
-    metadata.managed_fields = changed(written).map(|time| {
+    let managed_fields = metadata.managed_fields.take();
+    metadata.managed_fields = last_spec_change(managed_fields).map(|time| {
         vec![ManagedFieldsEntry {
             time: Some(time),
             ..ManagedFieldsEntry::default()
         }]
     });
-    let (origin, object) = (Origin::Cluster, read(object));
+    let (origin, object) = (Origin::Cluster, convert(object));
     (object.key(), Arc::new(Sourced { origin, object }))
 }
 
-/// When somebody changed last what an object asks for.
-fn changed(written: Option<Vec<ManagedFieldsEntry>>) -> Option<Time> {
-    let asks = |it: &ManagedFieldsEntry| {
-        let fields = it.fields_v1.as_ref().and_then(|it| it.0.as_object());
-        it.subresource.is_none()
-            && fields.is_some_and(|it| it.contains_key("f:spec") || it.contains_key("f:data"))
+/// Returns the time of the last change to `spec` or `data`, according to `managedFields`.
+fn last_spec_change(managed_fields: Option<Vec<ManagedFieldsEntry>>) -> Option<Time> {
+    let owns_spec = |entry: &ManagedFieldsEntry| {
+        let fields = entry
+            .fields_v1
+            .as_ref()
+            .and_then(|fields| fields.0.as_object());
+        entry.subresource.is_none()
+            && fields.is_some_and(|fields| {
+                fields.contains_key("f:spec") || fields.contains_key("f:data")
+            })
     };
-    let entries = written.into_iter().flatten().filter(asks);
-    entries.filter_map(|it| it.time).max()
+    let entries = managed_fields.into_iter().flatten().filter(owns_spec);
+    entries.filter_map(|entry| entry.time).max()
 }

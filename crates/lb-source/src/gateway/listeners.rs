@@ -1,4 +1,4 @@
-//! Checks a Gateway: its parameters, addresses and listeners.
+//! Validates a Gateway's parameters, addresses and listeners.
 
 use std::net::IpAddr;
 
@@ -7,42 +7,48 @@ use lb_common::Protocol;
 use lb_model::Labels;
 
 use super::{
-    plan::{Check, Gateway, Listener, Subject, fault},
-    types::{self, Address, GROUP, Namespaces},
+    plan::{ConditionResult, Gateway, Listener, StatusTarget, fail_condition},
+    types::{self, Address, GROUP, RouteNamespaces},
 };
 use crate::{
-    object::{Sourced, is_name},
+    object::{Sourced, is_valid_name},
     rules,
 };
 
-/// The reason for listeners that share a port.
-pub(super) const CONFLICT: &str = "ProtocolConflict";
+/// The condition reason for listeners that use the same port and transport protocol.
+pub(super) const PROTOCOL_CONFLICT: &str = "ProtocolConflict";
 
-/// Reads a Gateway of one of Naru's classes. No route is attached yet.
-pub(super) fn gateway(sourced: &Sourced<types::Gateway>, class: &Check) -> Gateway {
+/// Validates a Gateway whose class belongs to Naru. The result has no routes attached yet.
+pub(super) fn validate_gateway(
+    sourced: &Sourced<types::Gateway>,
+    class_accepted: &ConditionResult,
+) -> Gateway {
     let types::Gateway { metadata, spec, .. } = &sourced.object;
     let all = &spec.listeners;
-    let listeners: Vec<_> = all.iter().map(|it| listener(it, all)).collect();
-    let addresses: Check<Vec<_>> = spec.addresses.iter().map(address).collect();
+    let listeners: Vec<_> = all
+        .iter()
+        .map(|spec| validate_listener(spec, all))
+        .collect();
+    let addresses: ConditionResult<Vec<_>> = spec.addresses.iter().map(parse_address).collect();
     let accepted = if spec.infrastructure.parameters_ref.is_some() {
-        let what = "Naru has no parameters; remove spec.infrastructure.parametersRef";
-        fault("InvalidParameters", what)
+        let message = "Naru has no parameters; remove spec.infrastructure.parametersRef";
+        fail_condition("InvalidParameters", message)
     } else if let Err(fault) = &addresses {
         Err(fault.clone())
-    } else if listeners.iter().all(|it| it.accepted.is_err()) {
-        let what = "no listener is valid; add one with protocol TCP or UDP";
-        fault("ListenersNotValid", what)
+    } else if listeners.iter().all(|listener| listener.accepted.is_err()) {
+        let message = "no listener is valid; add one with protocol TCP or UDP";
+        fail_condition("ListenersNotValid", message)
     } else {
-        class.clone()
+        class_accepted.clone()
     };
     let merged = |own: &Option<Labels>, infrastructure: &Labels| {
         let own = own.clone().into_iter().flatten();
         own.chain(infrastructure.clone()).collect()
     };
     Gateway {
-        subject: Subject::of(sourced),
+        object: StatusTarget::from_resource(sourced),
         accepted,
-        annotated: Ok(()),
+        annotations_valid: Ok(()),
         annotations: merged(&metadata.annotations, &spec.infrastructure.annotations),
         labels: merged(&metadata.labels, &spec.infrastructure.labels),
         addresses: addresses.unwrap_or_default(),
@@ -50,18 +56,19 @@ pub(super) fn gateway(sourced: &Sourced<types::Gateway>, class: &Check) -> Gatew
     }
 }
 
-fn address(address: &Address) -> Check<Option<IpAddr>> {
-    let refuse = |what| fault("UnsupportedAddress", format!("spec.addresses: {what}"));
+fn parse_address(address: &Address) -> ConditionResult<Option<IpAddr>> {
+    let reject =
+        |message| fail_condition("UnsupportedAddress", format!("spec.addresses: {message}"));
     match (address.r#type.as_deref(), address.value.as_str()) {
         (None | Some("IPAddress"), "") => Ok(None),
-        (None | Some("IPAddress"), ip) => rules::vip(ip)
+        (None | Some("IPAddress"), ip) => rules::parse_vip(ip)
             .map(Some)
-            .or_else(|it| refuse(it.to_string())),
-        (Some(other), _) => refuse(format!("Naru does not support type {other}; use IPAddress")),
+            .or_else(|error| reject(error.to_string())),
+        (Some(other), _) => reject(format!("Naru does not support type {other}; use IPAddress")),
     }
 }
 
-fn listener(listener: &types::Listener, all: &[types::Listener]) -> Listener {
+fn validate_listener(listener: &types::Listener, all: &[types::Listener]) -> Listener {
     let types::Listener {
         name,
         port,
@@ -69,43 +76,53 @@ fn listener(listener: &types::Listener, all: &[types::Listener]) -> Listener {
         allowed_routes,
         ..
     } = listener;
-    let served = match protocol.as_str() {
+    let supported = match protocol.as_str() {
         "TCP" => Some((Protocol::Tcp, "TCPRoute")),
         "UDP" => Some((Protocol::Udp, "UDPRoute")),
         _ => None,
     };
-    let others = || all.iter().filter(|it| !std::ptr::eq(*it, listener));
-    let rival = others().find(|it| it.port == *port && transport(it) == transport(listener));
-    let namespaces = namespaces(&allowed_routes.namespaces);
-    let refuse = |reason, what: &str| fault(reason, format!("listener {name}: {what}"));
-    let accepted = match (served, rival, rules::port(*port), &namespaces) {
-        (None, ..) => refuse(
+    let others = || all.iter().filter(|other| !std::ptr::eq(*other, listener));
+    let conflicting = others().find(|other| {
+        other.port == *port && transport_protocol(other) == transport_protocol(listener)
+    });
+    let namespaces = parse_namespace_selector(&allowed_routes.namespaces);
+    let reject =
+        |reason, message: &str| fail_condition(reason, format!("listener {name}: {message}"));
+    let accepted = match (
+        supported,
+        conflicting,
+        rules::validate_port(*port),
+        &namespaces,
+    ) {
+        (None, ..) => reject(
             "UnsupportedProtocol",
             &format!("Naru does not support protocol {protocol}; use TCP or UDP"),
         ),
-        (_, Some(rival), ..) => refuse(
-            CONFLICT,
+        (_, Some(conflicting), ..) => reject(
+            PROTOCOL_CONFLICT,
             &format!(
                 "listener {} also uses port {port}; change one of the two",
-                rival.name
+                conflicting.name
             ),
         ),
-        (_, _, Err(why), _) => refuse("PortUnavailable", &why.to_string()),
-        (.., Err(why)) => refuse(
+        (_, _, Err(error), _) => reject("PortUnavailable", &error.to_string()),
+        (.., Err(error)) => reject(
             "UnsupportedValue",
-            &format!("allowedRoutes.namespaces: {why}"),
+            &format!("allowedRoutes.namespaces: {error}"),
         ),
-        _ if !is_name(name) || others().any(|it| it.name == *name) => refuse(
+        _ if !is_valid_name(name) || others().any(|other| other.name == *name) => reject(
             "UnsupportedValue",
             "the name is invalid or not unique; use lower-case letters, digits and `-`",
         ),
         (Some((protocol, _)), _, Ok(port), _) => Ok((port, protocol)),
     };
-    let (kind, kinds) = (served.map(|it| it.1), &allowed_routes.kinds);
-    let fits = |it: &types::Reference| kind.is_some_and(|kind| it.is(GROUP, kind));
-    let resolved = match kinds.iter().all(fits) {
+    let (kind, kinds) = (supported.map(|pair| pair.1), &allowed_routes.kinds);
+    let is_supported = |route_kind: &types::Reference| {
+        kind.is_some_and(|kind| route_kind.matches_kind(GROUP, kind))
+    };
+    let resolved = match kinds.iter().all(is_supported) {
         true => Ok(()),
-        false => fault(
+        false => fail_condition(
             "InvalidRouteKinds",
             format!(
                 "listener {name}: allowedRoutes.kinds has an unsupported kind; use TCPRoute with \
@@ -117,28 +134,29 @@ fn listener(listener: &types::Listener, all: &[types::Listener]) -> Listener {
         name: name.clone(),
         port: *port,
         accepted,
-        resolved,
-        kind: kind.filter(|_| namespaces.is_ok() && (kinds.is_empty() || kinds.iter().any(fits))),
-        namespaces: namespaces.unwrap_or_default(),
+        resolved_refs: resolved,
+        route_kind: kind
+            .filter(|_| namespaces.is_ok() && (kinds.is_empty() || kinds.iter().any(is_supported))),
+        namespace_selector: namespaces.unwrap_or_default(),
         routes: Vec::new(),
         backends: Vec::new(),
     }
 }
 
-fn transport(listener: &types::Listener) -> &str {
+fn transport_protocol(listener: &types::Listener) -> &str {
     match listener.protocol.as_str() {
         "HTTP" | "HTTPS" | "TLS" => "TCP",
         other => other,
     }
 }
 
-fn namespaces(allowed: &Namespaces) -> Result<Option<Selector>, String> {
+fn parse_namespace_selector(allowed: &RouteNamespaces) -> Result<Option<Selector>, String> {
     match (allowed.from.as_deref(), &allowed.selector) {
         (None | Some("Same"), _) => Ok(None),
         (Some("All"), _) => Ok(Some(Selector::default())),
-        (Some("Selector"), Some(selector)) => crate::metallb::selector(selector)
+        (Some("Selector"), Some(selector)) => crate::metallb::parse_selector(selector)
             .map(Some)
-            .map_err(|it| it.to_string()),
+            .map_err(|error| error.to_string()),
         (Some("Selector"), None) => Err("the selector is missing; add one".to_owned()),
         (Some(other), _) => Err(format!(
             "`{other}` does not exist; write Same, All or Selector"

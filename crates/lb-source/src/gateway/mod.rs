@@ -1,10 +1,12 @@
-//! The Gateway API for TCP and UDP. Pure: objects → [`Plan`] → status.
+//! Gateway API support for TCP and UDP. Computes a [`GatewayPlan`] from the objects, and their
+//! status from the plan, without any I/O.
 //!
-//! Agents and controller compute the same plan. [`crate::kubernetes`] makes a balancer of each
-//! Gateway and a service of each listener, so nothing after the source knows of routes.
+//! The agents and the controller compute the same plan. [`crate::kubernetes`] turns each Gateway
+//! into an address request and each listener into a service, so later stages do not deal with
+//! routes.
 //!
-//! A fault never restores an object's former version: a route must lose a backend as soon as its
-//! ReferenceGrant is gone, and the status has to describe the present generation.
+//! An invalid object never falls back to an earlier version: a route must lose a backend as soon as
+//! its ReferenceGrant is deleted, and the status must describe the current generation.
 
 mod listeners;
 pub(crate) mod plan;
@@ -17,64 +19,66 @@ use std::{collections::BTreeMap, sync::Arc};
 use k8s_openapi::api::core::v1::Service;
 
 use self::{
-    plan::{CONTROLLER, Subject, fault},
+    plan::{CONTROLLER_NAME, StatusTarget, fail_condition},
     types::{Gateway, GatewayClass, ReferenceGrant, TcpRoute, UdpRoute},
 };
 pub use self::{
-    plan::{Plan, named},
-    status::{Assigned, StatusPatch},
+    plan::{GatewayPlan, parse_gateway_name},
+    status::{GatewayAllocation, StatusPatch},
 };
 use crate::{
-    Findings,
-    metallb::Lan,
-    object::{Key, Sourced},
+    Diagnostics,
+    metallb::MetalLbConfig,
+    object::{ObjectKey, Sourced},
 };
 
-type Index<'a, T> = BTreeMap<Key, &'a Arc<Sourced<T>>>;
+type ObjectIndex<'a, T> = BTreeMap<ObjectKey, &'a Arc<Sourced<T>>>;
 
-/// The objects that a plan depends on.
-pub(crate) struct Written<'a> {
-    pub(crate) classes: Index<'a, GatewayClass>,
-    pub(crate) gateways: Index<'a, Gateway>,
-    pub(crate) tcp_routes: Index<'a, TcpRoute>,
-    pub(crate) udp_routes: Index<'a, UdpRoute>,
-    pub(crate) grants: Index<'a, ReferenceGrant>,
-    pub(crate) services: &'a Index<'a, Service>,
-    /// For the labels of namespaces.
-    pub(crate) lan: &'a Lan,
+/// The Kubernetes objects from which the Gateway plan is computed.
+pub(crate) struct GatewayInputs<'a> {
+    pub(crate) classes: ObjectIndex<'a, GatewayClass>,
+    pub(crate) gateways: ObjectIndex<'a, Gateway>,
+    pub(crate) tcp_routes: ObjectIndex<'a, TcpRoute>,
+    pub(crate) udp_routes: ObjectIndex<'a, UdpRoute>,
+    pub(crate) grants: ObjectIndex<'a, ReferenceGrant>,
+    pub(crate) services: &'a ObjectIndex<'a, Service>,
+    /// The parsed MetalLB configuration, used here only to look up namespace labels.
+    pub(crate) metallb_config: &'a MetalLbConfig,
 }
 
-/// Decides which Gateways, listeners and routes are served.
-pub(crate) fn read(written: &Written<'_>, findings: &mut Findings) -> Plan {
-    let mut plan = Plan::default();
-    for (name, class) in &written.classes {
+/// Validates the Gateway API objects and decides which Gateways, listeners and routes are served.
+pub(crate) fn build_plan(inputs: &GatewayInputs<'_>, diagnostics: &mut Diagnostics) -> GatewayPlan {
+    let mut plan = GatewayPlan::default();
+    for (name, class) in &inputs.classes {
         let spec = &class.object.spec;
-        if spec.controller_name == CONTROLLER {
+        if spec.controller_name == CONTROLLER_NAME {
             let accepted = spec.parameters_ref.as_ref().map_or(Ok(()), |_| {
-                let what = format!(
+                let message = format!(
                     "Naru has no parameters; remove parametersRef from GatewayClass {name}"
                 );
-                fault("InvalidParameters", what)
+                fail_condition("InvalidParameters", message)
             });
-            plan.classes.push((Subject::of(class), accepted));
+            plan.classes
+                .push((StatusTarget::from_resource(class), accepted));
         }
     }
-    for gateway in written.gateways.values() {
+    for gateway in inputs.gateways.values() {
         let class = &gateway.object.spec.gateway_class_name;
-        if let Some((_, accepted)) = plan.classes.iter().find(|it| it.0.key.name == *class) {
-            plan.gateways.push(listeners::gateway(gateway, accepted));
-        } else if !written.classes.keys().any(|it| it.name == *class) {
-            let subject = Subject::of(gateway);
-            let what = format!(
+        if let Some((_, accepted)) = plan.classes.iter().find(|entry| entry.0.key.name == *class) {
+            plan.gateways
+                .push(listeners::validate_gateway(gateway, accepted));
+        } else if !inputs.classes.keys().any(|key| key.name == *class) {
+            let object = StatusTarget::from_resource(gateway);
+            let message = format!(
                 "ignored: there is no GatewayClass `{class}`; for Naru, create it with \
-                 controllerName {CONTROLLER}"
+                 controllerName {CONTROLLER_NAME}"
             );
-            findings.notes.push(subject.note(&what));
-            plan.orphans.push(subject);
+            diagnostics.warnings.push(object.warning(&message));
+            plan.orphaned_gateways.push(object);
         }
     }
-    routes::attach(&written.tcp_routes, written, &mut plan, findings);
-    routes::attach(&written.udp_routes, written, &mut plan, findings);
+    routes::attach_routes(&inputs.tcp_routes, inputs, &mut plan, diagnostics);
+    routes::attach_routes(&inputs.udp_routes, inputs, &mut plan, diagnostics);
     plan
 }
 

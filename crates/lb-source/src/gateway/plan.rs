@@ -1,40 +1,41 @@
-//! What Naru decides about the objects of the Gateway API. Endpoints play no part in it.
+//! The result of evaluating the Gateway API objects. It does not depend on endpoints.
 
 use std::net::IpAddr;
 
 use kube_core::Selector;
 use lb_common::Protocol;
-use lb_model::{BalancerName, Labels};
+use lb_model::{Labels, LoadBalancerName};
 use serde_json::Value;
 
-use super::types::{Reference, Resource, Spec};
+use super::types::{Reference, Resource, ResourceSpec};
 use crate::{
-    Findings, Note, Origin,
-    object::{Key, Object, Sourced},
+    Diagnostics, Origin, Warning,
+    object::{KubeObject, ObjectKey, Sourced},
 };
 
 /// The `controllerName` of Naru's GatewayClasses.
-pub(super) const CONTROLLER: &str = "naru.dev/naru";
-/// Stands between namespace and name. No Service can have such a name.
-const INFIX: &str = "/gateway/";
+pub(super) const CONTROLLER_NAME: &str = "naru.dev/naru";
+/// Separates namespace and name in a Gateway's load balancer name. No Service name can contain it.
+const GATEWAY_SEPARATOR: &str = "/gateway/";
 
-/// The decisions about all objects.
+/// The acceptance state and route attachments of all Gateway API objects that concern Naru.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Plan {
-    pub(super) classes: Vec<(Subject, Check)>,
-    /// Sorted by name.
+pub struct GatewayPlan {
+    pub(super) classes: Vec<(StatusTarget, ConditionResult)>,
+    /// The Gateways of Naru's classes, sorted by namespace and name.
     pub(crate) gateways: Vec<Gateway>,
-    /// Gateways whose class does not exist.
-    pub(super) orphans: Vec<Subject>,
-    /// All routes: one that has left Naru's Gateways may still have their status.
+    /// Gateways whose GatewayClass does not exist.
+    pub(super) orphaned_gateways: Vec<StatusTarget>,
+    /// All routes, because a route that was detached from Naru's Gateways may have a stale status
+    /// to remove.
     pub(super) routes: Vec<Route>,
 }
 
-/// An object that has a status.
+/// The identity and current status of a Gateway API object, as needed to patch its status.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Subject {
+pub(crate) struct StatusTarget {
     pub(crate) origin: Origin,
-    pub(crate) key: Key,
+    pub(crate) key: ObjectKey,
     pub(super) api_version: String,
     pub(super) kind: &'static str,
     pub(super) plural: &'static str,
@@ -43,31 +44,34 @@ pub(crate) struct Subject {
     pub(super) status: Value,
 }
 
-/// Why a condition does not hold.
+/// The reason and message of a status condition that is `False`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Fault {
-    /// As the specification spells it.
+pub(crate) struct ConditionFailure {
+    /// The condition's `reason`, spelled as in the Gateway API specification.
     pub(super) reason: &'static str,
-    /// Cause and remedy.
+    /// The condition's `message`: the cause and how to fix it.
     pub(super) message: String,
 }
 
-pub(crate) type Check<T = ()> = Result<T, Fault>;
+pub(crate) type ConditionResult<T = ()> = Result<T, ConditionFailure>;
 
-pub(crate) fn fault<T>(reason: &'static str, message: impl ToString) -> Check<T> {
+pub(crate) fn fail_condition<T>(
+    reason: &'static str,
+    message: impl ToString,
+) -> ConditionResult<T> {
     let message = message.to_string();
-    Err(Fault { reason, message })
+    Err(ConditionFailure { reason, message })
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Gateway {
-    pub(crate) subject: Subject,
-    pub(crate) accepted: Check,
-    /// Whether all annotations are valid.
-    pub(crate) annotated: Check,
+    pub(crate) object: StatusTarget,
+    pub(crate) accepted: ConditionResult,
+    /// The result of validating the Gateway's annotations.
+    pub(crate) annotations_valid: ConditionResult,
     pub(crate) annotations: Labels,
     pub(crate) labels: Labels,
-    /// `spec.addresses`; `None` leaves the choice to Naru.
+    /// The addresses requested in `spec.addresses`. `None` lets Naru allocate the address.
     pub(crate) addresses: Vec<Option<IpAddr>>,
     pub(crate) listeners: Vec<Listener>,
 }
@@ -76,61 +80,67 @@ pub(crate) struct Gateway {
 pub(crate) struct Listener {
     pub(crate) name: String,
     pub(super) port: i32,
-    pub(crate) accepted: Check<(u16, Protocol)>,
-    pub(super) resolved: Check,
-    /// The kind of routes that may attach.
-    pub(super) kind: Option<&'static str>,
-    /// The namespaces from which they may; `None` is the Gateway's own.
-    pub(super) namespaces: Option<Selector>,
-    /// The attached routes, the oldest first.
-    pub(super) routes: Vec<Key>,
-    /// The valid backends of the oldest route.
+    pub(crate) accepted: ConditionResult<(u16, Protocol)>,
+    pub(super) resolved_refs: ConditionResult,
+    /// The kind of route that may attach to this listener, or `None` if no route may.
+    pub(super) route_kind: Option<&'static str>,
+    /// Selects the namespaces whose routes may attach. `None` allows only the Gateway's namespace.
+    pub(super) namespace_selector: Option<Selector>,
+    /// The attached routes, oldest first.
+    pub(super) routes: Vec<ObjectKey>,
+    /// The valid backends of the oldest attached route, which gets all traffic.
     pub(crate) backends: Vec<Backend>,
 }
 
-/// A port of a Service, and its share of new flows.
+/// A resolved `backendRef`: a Service port and its relative share of new flows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Backend {
-    pub(crate) service: Key,
+    pub(crate) service: ObjectKey,
     /// Index into the Service's `spec.ports`.
-    pub(crate) port: usize,
+    pub(crate) port_index: usize,
     pub(crate) weight: u32,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Route {
-    pub(super) subject: Subject,
-    pub(super) resolved: Check,
-    /// The parents that are Naru's. An accepted one has a remark if an older route gets the traffic.
-    pub(super) parents: Vec<(Reference, Check<Option<String>>)>,
+    pub(super) object: StatusTarget,
+    pub(super) resolved_refs: ConditionResult,
+    /// The `parentRefs` to Naru's Gateways, each with its `Accepted` result. An accepted parent has
+    /// a message if an older route gets the traffic.
+    pub(super) parents: Vec<(Reference, ConditionResult<Option<String>>)>,
 }
 
-/// Namespace and name of the Gateway behind a balancer; `None` for a Service.
-pub fn named(balancer: &BalancerName) -> Option<(&str, &str)> {
-    balancer.0.split_once(INFIX)
+/// Extracts a Gateway's namespace and name from a load balancer name. Returns `None` if the name
+/// belongs to a Service.
+pub fn parse_gateway_name(balancer: &LoadBalancerName) -> Option<(&str, &str)> {
+    balancer.0.split_once(GATEWAY_SEPARATOR)
 }
 
 impl Gateway {
-    pub(crate) fn balancer(&self) -> BalancerName {
-        let Key { namespace, name } = &self.subject.key;
-        BalancerName(format!("{namespace}{INFIX}{name}"))
+    pub(crate) fn balancer_name(&self) -> LoadBalancerName {
+        let ObjectKey { namespace, name } = &self.object.key;
+        LoadBalancerName(format!("{namespace}{GATEWAY_SEPARATOR}{name}"))
     }
 
-    /// The addresses in its status. Another controller may have left host names there.
-    pub(crate) fn given(&self) -> Vec<IpAddr> {
-        let all = items(&self.subject.status["addresses"]);
-        all.filter_map(|it| crate::rules::vip(it["value"].as_str()?).ok())
+    /// Returns the IP addresses in the Gateway's status, skipping host names left by another
+    /// controller.
+    pub(crate) fn status_addresses(&self) -> Vec<IpAddr> {
+        let addresses = json_array_items(&self.object.status["addresses"]);
+        addresses
+            .filter_map(|address| crate::rules::parse_vip(address["value"].as_str()?).ok())
             .collect()
     }
 }
 
-/// The items of a list that may be missing.
-pub(super) fn items(list: &Value) -> impl Iterator<Item = &Value> {
+/// Iterates over a JSON array. Yields nothing if the value is missing or not an array.
+pub(super) fn json_array_items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-impl Subject {
-    pub(super) fn of<S: Spec>(Sourced { origin, object }: &Sourced<Resource<S>>) -> Self {
+impl StatusTarget {
+    pub(super) fn from_resource<S: ResourceSpec>(
+        Sourced { origin, object }: &Sourced<Resource<S>>,
+    ) -> Self {
         Self {
             origin: origin.clone(),
             key: object.key(),
@@ -143,41 +153,51 @@ impl Subject {
         }
     }
 
-    pub(super) fn note(&self, what: &str) -> Note {
-        Note {
+    pub(super) fn warning(&self, message: &str) -> Warning {
+        Warning {
             origin: self.origin.clone(),
             object: format!("{} {}", self.kind, self.key),
-            what: what.to_owned(),
-            // Or a restarted agent would apply no file, to keep a former version in force.
-            refused: false,
+            message: message.to_owned(),
+            // If this were true, a restarted agent would apply no file, in order to preserve an
+            // earlier version.
+            object_rejected: false,
         }
     }
 
-    fn refusal<T>(&self, check: &Check<T>) -> Option<Note> {
-        check.as_ref().err().map(|it| self.note(&it.message))
+    fn failure_warning<T>(&self, check: &ConditionResult<T>) -> Option<Warning> {
+        check
+            .as_ref()
+            .err()
+            .map(|failure| self.warning(&failure.message))
     }
 }
 
-impl Plan {
-    /// Repeats the faults as notes, because objects in files have no status.
-    pub(crate) fn report(&self, findings: &mut Findings) {
-        let notes = &mut findings.notes;
-        for (subject, accepted) in &self.classes {
-            notes.extend(subject.refusal(accepted));
+impl GatewayPlan {
+    /// Reports every failed condition as a warning, because objects in files have no status to show
+    /// it.
+    pub(crate) fn report_failures(&self, diagnostics: &mut Diagnostics) {
+        let warnings = &mut diagnostics.warnings;
+        for (object, accepted) in &self.classes {
+            warnings.extend(object.failure_warning(accepted));
         }
-        for gateway @ Gateway { subject, .. } in &self.gateways {
-            notes.extend(subject.refusal(&gateway.accepted));
-            notes.extend(subject.refusal(&gateway.annotated));
+        for gateway @ Gateway { object, .. } in &self.gateways {
+            warnings.extend(object.failure_warning(&gateway.accepted));
+            warnings.extend(object.failure_warning(&gateway.annotations_valid));
             for listener in &gateway.listeners {
-                notes.extend(subject.refusal(&listener.accepted));
-                notes.extend(subject.refusal(&listener.resolved));
+                warnings.extend(object.failure_warning(&listener.accepted));
+                warnings.extend(object.failure_warning(&listener.resolved_refs));
             }
         }
-        for route @ Route { subject, .. } in &self.routes {
+        for route @ Route { object, .. } in &self.routes {
             for (_, accepted) in &route.parents {
-                notes.extend(subject.refusal(accepted));
-                notes.extend(subject.refusal(&route.resolved));
-                notes.extend(accepted.iter().flatten().map(|it| subject.note(it)));
+                warnings.extend(object.failure_warning(accepted));
+                warnings.extend(object.failure_warning(&route.resolved_refs));
+                warnings.extend(
+                    accepted
+                        .iter()
+                        .flatten()
+                        .map(|message| object.warning(message)),
+                );
             }
         }
     }

@@ -1,94 +1,117 @@
-//! Attaches routes to listeners, and finds their backends.
+//! Attaches routes to listeners and resolves their backends.
 
 use kube_core::SelectorExt;
 use lb_model::Labels;
 
 use super::{
-    Index, Written,
-    plan::{Backend, Check, Gateway, Listener, Plan, Route, Subject, fault},
+    GatewayInputs, ObjectIndex,
+    plan::{
+        Backend, ConditionResult, Gateway, GatewayPlan, Listener, Route, StatusTarget,
+        fail_condition,
+    },
     types::{GROUP, Reference, Resource, RouteSpec},
 };
-use crate::{Findings, object::Key};
+use crate::{Diagnostics, object::ObjectKey};
 
-/// Adds the routes of one kind to a plan that has all Gateways.
-pub(super) fn attach<const UDP: bool>(
-    routes: &Index<'_, Resource<RouteSpec<UDP>>>,
-    written: &Written<'_>,
-    plan: &mut Plan,
-    findings: &mut Findings,
+/// Attaches all routes of one kind and adds them to `plan`, which must already contain all
+/// Gateways.
+pub(super) fn attach_routes<const UDP: bool>(
+    routes: &ObjectIndex<'_, Resource<RouteSpec<UDP>>>,
+    inputs: &GatewayInputs<'_>,
+    plan: &mut GatewayPlan,
+    diagnostics: &mut Diagnostics,
 ) {
     let mut routes: Vec<_> = routes.iter().collect();
-    // The specification's order of precedence.
-    routes
-        .sort_by_cached_key(|(key, it)| (&it.object.metadata.creation_timestamp, key.to_string()));
+    // Sort by the specification's order of precedence: creation time, then namespace and name.
+    routes.sort_by_cached_key(|(key, route)| {
+        (&route.object.metadata.creation_timestamp, key.to_string())
+    });
     for (key, route) in routes {
-        let (subject, spec) = (Subject::of(route), &route.object.spec);
+        let (object, spec) = (StatusTarget::from_resource(route), &route.object.spec);
         let protocol = if UDP { "UDP" } else { "TCP" };
-        let references = spec.rules.iter().flat_map(|it| &it.backend_refs);
+        let references = spec.rules.iter().flat_map(|rule| &rule.backend_refs);
         let backends: Vec<_> = references
-            .map(|it| backend(it, &subject, protocol, written))
+            .map(|reference| resolve_backend(reference, &object, protocol, inputs))
             .collect();
-        let labels = written.lan.namespace_labels(&key.namespace);
+        let labels = inputs.metallb_config.namespace_labels(&key.namespace);
         let mut parents = Vec::new();
-        for parent in spec.parent_refs.iter().filter(|it| it.is(GROUP, "Gateway")) {
-            let name = parent.key(key);
-            if let Ok(at) = plan
+        for parent in spec
+            .parent_refs
+            .iter()
+            .filter(|parent| parent.matches_kind(GROUP, "Gateway"))
+        {
+            let name = parent.target_key(key);
+            if let Ok(index) = plan
                 .gateways
-                .binary_search_by(|it| it.subject.key.cmp(&name))
+                .binary_search_by(|gateway| gateway.object.key.cmp(&name))
             {
-                let accepted = join(&mut plan.gateways[at], parent, &subject, &labels, &backends);
+                let accepted = attach_to_gateway(
+                    &mut plan.gateways[index],
+                    parent,
+                    &object,
+                    &labels,
+                    &backends,
+                );
                 parents.push((parent.clone(), accepted));
-            } else if !written.gateways.contains_key(&name) {
-                let what = format!("there is no Gateway {name}; create it, or correct parentRefs");
-                findings.notes.push(subject.note(&what));
+            } else if !inputs.gateways.contains_key(&name) {
+                let message =
+                    format!("there is no Gateway {name}; create it, or correct parentRefs");
+                diagnostics.warnings.push(object.warning(&message));
             }
         }
-        let resolved = backends.into_iter().try_for_each(|it| it.map(drop));
+        let resolved = backends
+            .into_iter()
+            .try_for_each(|backend| backend.map(drop));
         plan.routes.push(Route {
-            subject,
-            resolved,
+            object,
+            resolved_refs: resolved,
             parents,
         });
     }
 }
 
-/// Attaches a route to the listeners that `parent` selects. `labels` are those of its namespace.
-fn join(
+/// Attaches a route to the listeners that `parent` selects. `labels` are the labels of the route's
+/// namespace.
+fn attach_to_gateway(
     gateway: &mut Gateway,
     parent: &Reference,
-    route: &Subject,
+    route: &StatusTarget,
     labels: &Labels,
-    backends: &[Check<Backend>],
-) -> Check<Option<String>> {
-    let (name, Subject { key, kind, .. }) = (&gateway.subject.key, route);
-    let selected = |it: &Listener| {
+    backends: &[ConditionResult<Backend>],
+) -> ConditionResult<Option<String>> {
+    let (name, StatusTarget { key, kind, .. }) = (&gateway.object.key, route);
+    let selected = |listener: &Listener| {
         parent
             .section_name
             .as_ref()
-            .is_none_or(|name| *name == it.name)
-            && parent.port.is_none_or(|port| port == it.port)
+            .is_none_or(|name| *name == listener.name)
+            && parent.port.is_none_or(|port| port == listener.port)
     };
     if !gateway.listeners.iter().any(selected) {
-        let what = format!("Gateway {name} has no such listener; correct sectionName or port");
-        return fault("NoMatchingParent", what);
+        let message = format!("Gateway {name} has no such listener; correct sectionName or port");
+        return fail_condition("NoMatchingParent", message);
     }
-    let allows = |it: &Listener| {
-        let admitted = match &it.namespaces {
+    let allows = |listener: &Listener| {
+        let admitted = match &listener.namespace_selector {
             Some(selector) => selector.matches(labels),
             None => key.namespace == name.namespace,
         };
-        selected(it) && admitted && it.kind == Some(kind)
+        selected(listener) && admitted && listener.route_kind == Some(kind)
     };
     if !gateway.listeners.iter().any(allows) {
-        let what = format!(
+        let message = format!(
             "no selected listener of Gateway {name} allows a {kind} from namespace {}; change the \
              listener's protocol or allowedRoutes",
             key.namespace
         );
-        return fault("NotAllowedByListeners", what);
+        return fail_condition("NotAllowedByListeners", message);
     }
     let mut remark = None;
-    for listener in gateway.listeners.iter_mut().filter(|it| allows(it)) {
+    for listener in gateway
+        .listeners
+        .iter_mut()
+        .filter(|listener| allows(listener))
+    {
         match listener.routes.first() {
             None => listener.backends = backends.iter().flatten().cloned().collect(),
             Some(first) if first == key => {}
@@ -108,63 +131,74 @@ fn join(
     Ok(remark)
 }
 
-fn backend(
+fn resolve_backend(
     reference: &Reference,
-    route: &Subject,
+    route: &StatusTarget,
     protocol: &str,
-    written: &Written<'_>,
-) -> Check<Backend> {
-    let service = reference.key(&route.key);
-    let refuse = |reason, what: &str| fault(reason, format!("backend {service}: {what}"));
-    if !reference.is("", "Service") {
-        return refuse("InvalidKind", "Naru supports only Services; refer to one");
+    inputs: &GatewayInputs<'_>,
+) -> ConditionResult<Backend> {
+    let service = reference.target_key(&route.key);
+    let reject =
+        |reason, message: &str| fail_condition(reason, format!("backend {service}: {message}"));
+    if !reference.matches_kind("", "Service") {
+        return reject("InvalidKind", "Naru supports only Services; refer to one");
     }
-    // Before the lookup, so that the status does not reveal which Services exist.
-    if !is_granted(&service, route, written) {
-        let what = "it is in another namespace; create a ReferenceGrant there";
-        return refuse("RefNotPermitted", what);
+    // Check permission before the lookup, so that the status does not reveal which Services exist.
+    if !is_reference_permitted(&service, route, inputs) {
+        let message = "it is in another namespace; create a ReferenceGrant there";
+        return reject("RefNotPermitted", message);
     }
-    let found = written.services.get(&service);
-    let Some(spec) = found.and_then(|it| it.object.spec.as_ref()) else {
-        let what = "there is no such Service; create it, or correct the name";
-        return refuse("BackendNotFound", what);
+    let found = inputs.services.get(&service);
+    let Some(spec) = found.and_then(|service| service.object.spec.as_ref()) else {
+        let message = "there is no such Service; create it, or correct the name";
+        return reject("BackendNotFound", message);
     };
     // Naru does not watch the EndpointSlices of headless Services.
     if spec.cluster_ip.as_deref() == Some("None") || spec.type_.as_deref() == Some("ExternalName") {
-        let what = "the Service is headless or of type ExternalName; use one with a cluster IP";
-        return refuse("InvalidKind", what);
+        let message = "the Service is headless or of type ExternalName; use one with a cluster IP";
+        return reject("InvalidKind", message);
     }
     let Some(number) = reference.port else {
-        return refuse(
+        return reject(
             "BackendNotFound",
             "the port is missing; add it to the route",
         );
     };
     let mut ports = spec.ports.iter().flatten();
-    let port = ports
-        .position(|it| it.port == number && it.protocol.as_deref().unwrap_or("TCP") == protocol);
+    let port = ports.position(|port| {
+        port.port == number && port.protocol.as_deref().unwrap_or("TCP") == protocol
+    });
     let Some(port) = port else {
-        let what =
+        let message =
             format!("the Service has no {protocol} port {number}; use one of its spec.ports");
-        return refuse("BackendNotFound", &what);
+        return reject("BackendNotFound", &message);
     };
     let weight = reference.weight.unwrap_or(1);
     Ok(Backend {
         service,
-        port,
+        port_index: port,
         weight,
     })
 }
 
-fn is_granted(service: &Key, route: &Subject, written: &Written<'_>) -> bool {
+fn is_reference_permitted(
+    service: &ObjectKey,
+    route: &StatusTarget,
+    inputs: &GatewayInputs<'_>,
+) -> bool {
     let namespace = &route.key.namespace;
-    let from =
-        |it: &Reference| it.is(GROUP, route.kind) && it.namespace.as_ref() == Some(namespace);
-    let to = |it: &Reference| {
-        it.is("", "Service") && it.name.as_ref().is_none_or(|it| *it == service.name)
+    let from = |source: &Reference| {
+        source.matches_kind(GROUP, route.kind) && source.namespace.as_ref() == Some(namespace)
+    };
+    let to = |target: &Reference| {
+        target.matches_kind("", "Service")
+            && target
+                .name
+                .as_ref()
+                .is_none_or(|name| *name == service.name)
     };
     service.namespace == *namespace
-        || written.grants.iter().any(|(key, grant)| {
+        || inputs.grants.iter().any(|(key, grant)| {
             let spec = &grant.object.spec;
             key.namespace == service.namespace
                 && spec.from.iter().any(from)

@@ -1,22 +1,27 @@
-//! A [`Plan`] and the assigned addresses → the status of each object.
+//! Computes the status of each Gateway API object from a [`GatewayPlan`] and the allocated
+//! addresses.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube_core::ApiResource;
-use lb_model::BalancerName;
+use lb_model::LoadBalancerName;
 use serde_json::{Value, json};
 
 use super::{
-    listeners::CONFLICT,
-    plan::{CONTROLLER, Check, Gateway, Listener, Plan, Route, Subject, fault, items},
+    listeners::PROTOCOL_CONFLICT,
+    plan::{
+        CONTROLLER_NAME, ConditionResult, Gateway, GatewayPlan, Listener, Route, StatusTarget,
+        fail_condition, json_array_items,
+    },
     types::GROUP,
 };
 
-/// Naru's own condition of a Gateway. It also marks a status as written by Naru.
-const ANNOTATIONS: &str = "naru.dev/ValidAnnotations";
-/// Sorted, as the specification requires.
-const FEATURES: [&str; 6] = [
+/// Type of the Gateway condition that reports invalid annotations. Its presence also marks a status
+/// as written by Naru.
+const VALID_ANNOTATIONS: &str = "naru.dev/ValidAnnotations";
+/// The `supportedFeatures` of Naru's GatewayClasses, sorted as the specification requires.
+const SUPPORTED_FEATURES: [&str; 6] = [
     "Gateway",
     "GatewayAddressEmpty",
     "GatewayStaticAddresses",
@@ -24,36 +29,38 @@ const FEATURES: [&str; 6] = [
     "TCPRoute",
     "UDPRoute",
 ];
-/// A message may quote an annotation of any length, and the API server limits it.
-const LONGEST_MESSAGE: usize = 4096;
+/// Maximum length of a condition message in bytes. A message may quote an annotation of any length,
+/// and the API server limits its size.
+const MAX_MESSAGE_BYTES: usize = 4096;
 
-/// What a Gateway got from the pools.
+/// The result of allocating addresses for a Gateway.
 #[derive(Clone, Debug, Default)]
-pub struct Assigned {
-    /// Its addresses.
+pub struct GatewayAllocation {
+    /// The addresses allocated to the Gateway.
     pub addresses: BTreeSet<IpAddr>,
-    /// Why an address is missing.
-    pub refusal: Option<String>,
+    /// The reason why an address could not be allocated, if any.
+    pub error: Option<String>,
 }
 
-/// A change of one object's status.
+/// A patch for the status of one Gateway API object.
 #[derive(Clone, Debug)]
 pub struct StatusPatch {
-    /// The kind, in the version that was read.
+    /// The object's resource type, in the API version that it was read with.
     pub resource: ApiResource,
-    /// `None` for a GatewayClass.
+    /// The object's namespace, or `None` for a GatewayClass, which is cluster-scoped.
     pub namespace: Option<String>,
-    /// The object's name.
+    /// The name of the object to patch.
     pub name: String,
-    /// A merge patch. It fails if the object has changed since it was read.
+    /// A JSON merge patch. It includes `resourceVersion`, so it fails if the object has changed
+    /// since it was read.
     pub patch: Value,
 }
 
-/// Type, status, reason and message.
+/// A status condition as `(type, status, reason, message)`.
 struct Condition<'a>(&'a str, &'a str, &'a str, &'a str);
 
 impl<'a> Condition<'a> {
-    fn of<T>(name: &'a str, check: &'a Check<T>) -> Self {
+    fn from_result<T>(name: &'a str, check: &'a ConditionResult<T>) -> Self {
         match check {
             Ok(_) => Self(name, "True", name.trim_start_matches("naru.dev/"), ""),
             Err(fault) => Self(name, "False", fault.reason, &fault.message),
@@ -61,22 +68,30 @@ impl<'a> Condition<'a> {
     }
 }
 
-impl Plan {
-    /// The patches for all objects whose status is out of date.
-    pub fn patches(
+impl GatewayPlan {
+    /// Returns a patch for every object whose status is out of date.
+    pub fn status_patches(
         &self,
-        assigned: &dyn Fn(&BalancerName) -> Assigned,
+        allocation: &dyn Fn(&LoadBalancerName) -> GatewayAllocation,
         now: &Time,
     ) -> Vec<StatusPatch> {
-        let of = |subject| Status { subject, now };
+        let builder = |object| StatusBuilder { object, now };
         let classes = self
             .classes
             .iter()
-            .map(|(it, accepted)| of(it).class(accepted));
+            .map(|(class, accepted)| builder(class).class_patch(accepted));
         let gateways = self.gateways.iter();
-        let gateways = gateways.map(|it| of(&it.subject).gateway(it, assigned(&it.balancer())));
-        let orphans = self.orphans.iter().map(|it| of(it).orphan());
-        let routes = self.routes.iter().map(|it| of(&it.subject).route(it));
+        let gateways = gateways.map(|gateway| {
+            builder(&gateway.object).gateway_patch(gateway, allocation(&gateway.balancer_name()))
+        });
+        let orphans = self
+            .orphaned_gateways
+            .iter()
+            .map(|gateway| builder(gateway).orphaned_gateway_patch());
+        let routes = self
+            .routes
+            .iter()
+            .map(|route| builder(&route.object).route_patch(route));
         classes
             .chain(gateways)
             .chain(orphans)
@@ -86,171 +101,187 @@ impl Plan {
     }
 }
 
-/// Builds the status of one object.
-struct Status<'a> {
-    subject: &'a Subject,
+/// Builds the status patch for one Gateway API object.
+struct StatusBuilder<'a> {
+    object: &'a StatusTarget,
     now: &'a Time,
 }
 
-impl Status<'_> {
-    fn class(&self, accepted: &Check) -> Option<StatusPatch> {
-        let before = &self.subject.status;
-        let conditions = json!(self.conditions(before, &[Condition::of("Accepted", accepted)]));
-        // Older CRDs drop the features.
+impl StatusBuilder<'_> {
+    fn class_patch(&self, accepted: &ConditionResult) -> Option<StatusPatch> {
+        let before = &self.object.status;
+        let conditions =
+            json!(self.merge_conditions(before, &[Condition::from_result("Accepted", accepted)]));
+        // Older CRDs prune `supportedFeatures`, so its absence alone must not trigger a patch.
         if before["conditions"] == conditions && before["supportedFeatures"].is_null() {
             return None;
         }
-        let features = FEATURES.map(|name| json!({ "name": name }));
-        self.patch(json!({ "conditions": conditions, "supportedFeatures": features }))
+        let features = SUPPORTED_FEATURES.map(|name| json!({ "name": name }));
+        self.patch_if_changed(json!({ "conditions": conditions, "supportedFeatures": features }))
     }
 
-    fn gateway(&self, gateway: &Gateway, assigned: Assigned) -> Option<StatusPatch> {
-        let requests = gateway.addresses.iter().any(Option::is_some);
-        let programmed = match (&gateway.accepted, assigned.refusal) {
-            (Err(why), _) => fault("Invalid", &why.message),
-            (_, Some(why)) if requests => fault("AddressNotUsable", why),
-            (_, Some(why)) => fault("AddressNotAssigned", why),
-            _ if assigned.addresses.len() < gateway.addresses.len() => fault(
+    fn gateway_patch(
+        &self,
+        gateway: &Gateway,
+        allocation: GatewayAllocation,
+    ) -> Option<StatusPatch> {
+        let requests_address = gateway.addresses.iter().any(Option::is_some);
+        let programmed = match (&gateway.accepted, allocation.error) {
+            (Err(error), _) => fail_condition("Invalid", &error.message),
+            (_, Some(error)) if requests_address => fail_condition("AddressNotUsable", error),
+            (_, Some(error)) => fail_condition("AddressNotAssigned", error),
+            _ if allocation.addresses.len() < gateway.addresses.len() => fail_condition(
                 "AddressNotAssigned",
                 "a Gateway gets one address of each family; remove the others from spec.addresses",
             ),
             _ => Ok(()),
         };
         let listeners = || gateway.listeners.iter();
-        let accepted = match listeners().find_map(|it| it.accepted.as_ref().err()) {
-            Some(why) if gateway.accepted.is_ok() => {
-                Condition("Accepted", "True", "ListenersNotValid", &why.message)
+        let accepted = match listeners().find_map(|listener| listener.accepted.as_ref().err()) {
+            Some(error) if gateway.accepted.is_ok() => {
+                Condition("Accepted", "True", "ListenersNotValid", &error.message)
             }
-            _ => Condition::of("Accepted", &gateway.accepted),
+            _ => Condition::from_result("Accepted", &gateway.accepted),
         };
         let conditions = [
             accepted,
-            Condition::of("Programmed", &programmed),
-            Condition::of(ANNOTATIONS, &gateway.annotated),
+            Condition::from_result("Programmed", &programmed),
+            Condition::from_result(VALID_ANNOTATIONS, &gateway.annotations_valid),
         ];
-        let addresses = assigned.addresses.iter();
+        let addresses = allocation.addresses.iter();
         let addresses = addresses.map(|ip| json!({ "type": "IPAddress", "value": ip }));
-        self.patch(json!({
+        self.patch_if_changed(json!({
             "addresses": addresses.collect::<Value>(),
-            "conditions": self.conditions(&self.subject.status, &conditions),
-            "listeners": listeners().map(|it| self.listener(it, &programmed)).collect::<Value>(),
+            "conditions": self.merge_conditions(&self.object.status, &conditions),
+            "listeners": listeners().map(|listener| self.listener_status(listener, &programmed)).collect::<Value>(),
         }))
     }
 
-    fn listener(&self, listener: &Listener, gateway: &Check) -> Value {
+    fn listener_status(&self, listener: &Listener, gateway: &ConditionResult) -> Value {
         let programmed = match (&listener.accepted, gateway) {
-            (Err(why), _) => fault("Invalid", &why.message),
-            (_, Err(why)) => fault("Pending", &why.message),
+            (Err(error), _) => fail_condition("Invalid", &error.message),
+            (_, Err(error)) => fail_condition("Pending", &error.message),
             _ => Ok(()),
         };
         let conflicted = match &listener.accepted {
-            Err(why) if why.reason == CONFLICT => {
-                Condition("Conflicted", "True", CONFLICT, &why.message)
+            Err(error) if error.reason == PROTOCOL_CONFLICT => {
+                Condition("Conflicted", "True", PROTOCOL_CONFLICT, &error.message)
             }
             _ => Condition("Conflicted", "False", "NoConflicts", ""),
         };
         let conditions = [
-            Condition::of("Accepted", &listener.accepted),
-            Condition::of("Programmed", &programmed),
-            Condition::of("ResolvedRefs", &listener.resolved),
+            Condition::from_result("Accepted", &listener.accepted),
+            Condition::from_result("Programmed", &programmed),
+            Condition::from_result("ResolvedRefs", &listener.resolved_refs),
             conflicted,
         ];
-        let before =
-            items(&self.subject.status["listeners"]).find(|it| it["name"] == listener.name);
+        let before = json_array_items(&self.object.status["listeners"])
+            .find(|entry| entry["name"] == listener.name);
         let kind = listener
-            .kind
-            .map(|it| json!({ "group": GROUP, "kind": it }));
+            .route_kind
+            .map(|kind| json!({ "group": GROUP, "kind": kind }));
         json!({
             "name": listener.name,
             "attachedRoutes": listener.routes.len(),
             "supportedKinds": kind.as_slice(),
-            "conditions": self.conditions(before.unwrap_or_default(), &conditions),
+            "conditions": self.merge_conditions(before.unwrap_or_default(), &conditions),
         })
     }
 
-    /// Withdraws Naru's status from a Gateway that lost its class: others may get its address now.
-    fn orphan(&self) -> Option<StatusPatch> {
-        let before = &self.subject.status;
-        items(&before["conditions"]).find(|it| it["type"] == ANNOTATIONS)?;
-        let why = "the GatewayClass does not exist; create it";
-        let pending = ["Accepted", "Programmed"].map(|it| Condition(it, "Unknown", "Pending", why));
-        let mut conditions = self.conditions(before, &pending);
-        conditions.retain(|it| it["type"] != ANNOTATIONS);
-        self.patch(json!({ "addresses": [], "conditions": conditions, "listeners": [] }))
+    /// Clears Naru's status from a Gateway whose class was deleted, because its address may now be
+    /// reallocated.
+    fn orphaned_gateway_patch(&self) -> Option<StatusPatch> {
+        let before = &self.object.status;
+        json_array_items(&before["conditions"])
+            .find(|condition| condition["type"] == VALID_ANNOTATIONS)?;
+        let message = "the GatewayClass does not exist; create it";
+        let pending =
+            ["Accepted", "Programmed"].map(|name| Condition(name, "Unknown", "Pending", message));
+        let mut conditions = self.merge_conditions(before, &pending);
+        conditions.retain(|condition| condition["type"] != VALID_ANNOTATIONS);
+        self.patch_if_changed(json!({ "addresses": [], "conditions": conditions, "listeners": [] }))
     }
 
-    fn route(&self, route: &Route) -> Option<StatusPatch> {
-        let before = || items(&self.subject.status["parents"]);
-        let (former, mut parents): (Vec<_>, Vec<_>) = before()
+    fn route_patch(&self, route: &Route) -> Option<StatusPatch> {
+        let before = || json_array_items(&self.object.status["parents"]);
+        let (old_entries, mut parents): (Vec<_>, Vec<_>) = before()
             .cloned()
-            .partition(|it| it["controllerName"] == CONTROLLER);
-        let ours = route.parents.iter().map(|(parent, accepted)| {
+            .partition(|entry| entry["controllerName"] == CONTROLLER_NAME);
+        let new_entries = route.parents.iter().map(|(parent, accepted)| {
             let mut parent = json!(parent);
             if let Some(fields) = parent.as_object_mut() {
-                fields.retain(|_, it| !it.is_null());
+                fields.retain(|_, value| !value.is_null());
             }
             let accepted = match accepted {
                 Ok(Some(remark)) => Condition("Accepted", "True", "Accepted", remark),
-                _ => Condition::of("Accepted", accepted),
+                _ => Condition::from_result("Accepted", accepted),
             };
-            let conditions = [accepted, Condition::of("ResolvedRefs", &route.resolved)];
-            let before = former.iter().find(|it| it["parentRef"] == parent);
-            let conditions = self.conditions(before.unwrap_or_default(), &conditions);
-            json!({ "parentRef": parent, "controllerName": CONTROLLER, "conditions": conditions })
+            let conditions = [accepted, Condition::from_result("ResolvedRefs", &route.resolved_refs)];
+            let before = old_entries.iter().find(|entry| entry["parentRef"] == parent);
+            let conditions = self.merge_conditions(before.unwrap_or_default(), &conditions);
+            json!({ "parentRef": parent, "controllerName": CONTROLLER_NAME, "conditions": conditions })
         });
-        let ours: Vec<_> = ours.collect();
-        // The order must not matter, or two controllers would sort the list in turns for ever.
-        if ours.len() == former.len() && ours.iter().all(|it| former.contains(it)) {
+        let new_entries: Vec<_> = new_entries.collect();
+        // Ignore the order, or two controllers would keep reordering the list forever.
+        if new_entries.len() == old_entries.len()
+            && new_entries.iter().all(|entry| old_entries.contains(entry))
+        {
             return None;
         }
-        parents.extend(ours);
-        self.patch(json!({ "parents": parents }))
+        parents.extend(new_entries);
+        self.patch_if_changed(json!({ "parents": parents }))
     }
 
-    /// Updates the conditions of `before`. Those of other types belong to others, and stay.
-    fn conditions(&self, before: &Value, ours: &[Condition<'_>]) -> Vec<Value> {
-        let mut all: Vec<Value> = items(&before["conditions"]).cloned().collect();
-        for &Condition(name, status, reason, message) in ours {
-            let former = all.iter_mut().find(|it| it["type"] == name);
-            let since = match &former {
-                Some(it) if it["status"] == status => it["lastTransitionTime"].clone(),
+    /// Merges `updates` into the conditions in `before`. Keeps conditions of other types, which
+    /// belong to other controllers.
+    fn merge_conditions(&self, before: &Value, updates: &[Condition<'_>]) -> Vec<Value> {
+        let mut conditions: Vec<Value> = json_array_items(&before["conditions"]).cloned().collect();
+        for &Condition(name, status, reason, message) in updates {
+            let existing = conditions
+                .iter_mut()
+                .find(|condition| condition["type"] == name);
+            let transition_time = match &existing {
+                Some(old) if old["status"] == status => old["lastTransitionTime"].clone(),
                 _ => json!(self.now),
             };
             let condition = json!({
                 "type": name,
                 "status": status,
                 "reason": reason,
-                "message": message[..message.floor_char_boundary(LONGEST_MESSAGE)],
-                "observedGeneration": self.subject.generation,
-                "lastTransitionTime": since,
+                "message": message[..message.floor_char_boundary(MAX_MESSAGE_BYTES)],
+                "observedGeneration": self.object.generation,
+                "lastTransitionTime": transition_time,
             });
-            match former {
-                Some(former) => *former = condition,
-                None => all.push(condition),
+            match existing {
+                Some(existing) => *existing = condition,
+                None => conditions.push(condition),
             }
         }
-        all
+        conditions
     }
 
-    /// Sets these lists of the status; `None` if the object already has them.
-    fn patch(&self, status: Value) -> Option<StatusPatch> {
-        let Subject {
+    /// Returns a patch that sets the given status lists, or `None` if the object already has these
+    /// values.
+    fn patch_if_changed(&self, status: Value) -> Option<StatusPatch> {
+        let StatusTarget {
             key, api_version, ..
-        } = self.subject;
+        } = self.object;
         let mut lists = status.as_object()?.iter();
-        let differs = lists.any(|(name, list)| items(list).ne(items(&self.subject.status[name])));
+        let differs = lists.any(|(name, list)| {
+            json_array_items(list).ne(json_array_items(&self.object.status[name]))
+        });
         differs.then(|| StatusPatch {
             resource: ApiResource {
                 group: GROUP.to_owned(),
                 version: api_version.rsplit('/').take(1).collect(),
                 api_version: api_version.clone(),
-                kind: self.subject.kind.to_owned(),
-                plural: self.subject.plural.to_owned(),
+                kind: self.object.kind.to_owned(),
+                plural: self.object.plural.to_owned(),
             },
-            namespace: Some(key.namespace.clone()).filter(|it| !it.is_empty()),
+            namespace: Some(key.namespace.clone()).filter(|name| !name.is_empty()),
             name: key.name.clone(),
             patch: json!({
-                "metadata": { "resourceVersion": self.subject.resource_version },
+                "metadata": { "resourceVersion": self.object.resource_version },
                 "status": status,
             }),
         })

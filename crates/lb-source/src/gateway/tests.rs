@@ -1,65 +1,69 @@
-//! From manifests to endpoints and status.
+//! Tests the translation of Gateway API manifests into endpoints and status.
 
 use k8s_openapi::{apimachinery::pkg::apis::meta::v1::Time, jiff::Timestamp};
 use serde_json::{Value, json};
 
-use super::{plan::items, *};
+use super::{plan::json_array_items, *};
 use crate::{
-    Loaded,
-    cases::cases,
-    kubernetes::{Known, Objects, Terms, translate},
-    manifest::read_text,
+    LoadedSource,
+    cases::parse_cases,
+    kubernetes::{Objects, TranslateOptions, TranslationCache, translate},
+    manifest,
 };
 
-const VALID: &str = include_str!("../../../../lb-userspace/tests/golden/gateway/all.yaml");
+const VALID_MANIFEST: &str = include_str!("../../../../lb-userspace/tests/golden/gateway/all.yaml");
 
-fn objects(text: &str) -> Objects {
-    let (mut objects, mut findings) = Default::default();
-    read_text("all.yaml", text, &mut objects, &mut findings);
-    assert_eq!(findings, Findings::default());
+fn parse_objects(text: &str) -> Objects {
+    let (mut objects, mut diagnostics) = Default::default();
+    manifest::parse_objects("all.yaml", text, &mut objects, &mut diagnostics);
+    assert_eq!(diagnostics, Diagnostics::default());
     objects
 }
 
-fn edited(from: &str, to: &str) -> Objects {
-    assert!(VALID.contains(from), "{from}");
-    objects(&VALID.replacen(from, to, 1))
+fn parse_edited_manifest(from: &str, to: &str) -> Objects {
+    assert!(VALID_MANIFEST.contains(from), "{from}");
+    parse_objects(&VALID_MANIFEST.replacen(from, to, 1))
 }
 
-/// What is served, and the status to write at this second, by the object's name.
-fn run(objects: &Objects, second: i64) -> (Loaded, BTreeMap<String, Value>) {
-    let mut known = Known::default();
-    let loaded = translate(objects.clone(), &Terms::default(), &mut known).unwrap();
-    let assigned = Assigned {
+/// Translates the objects. Returns the desired state and the status to write for each object name,
+/// using `second` as the current time.
+fn translate_with_status(
+    objects: &Objects,
+    second: i64,
+) -> (LoadedSource, BTreeMap<String, Value>) {
+    let mut cache = TranslationCache::default();
+    let loaded = translate(objects.clone(), &TranslateOptions::default(), &mut cache).unwrap();
+    let assigned = GatewayAllocation {
         addresses: [[192, 168, 56, 11].into()].into(),
-        refusal: None,
+        error: None,
     };
     let now = Time(Timestamp::from_second(second).unwrap());
-    let patches = known
-        .gateways
-        .patches(&|_| assigned.clone(), &now)
+    let patches = cache
+        .gateway_plan
+        .status_patches(&|_| assigned.clone(), &now)
         .into_iter();
     (
         loaded,
         patches
-            .map(|it| (it.name, it.patch["status"].clone()))
+            .map(|patch| (patch.name, patch.patch["status"].clone()))
             .collect(),
     )
 }
 
-/// The weights of the TCP listener's endpoints.
-fn weights(loaded: &Loaded) -> String {
+/// Formats the endpoint weights of the TCP listener.
+fn tcp_listener_weights(loaded: &LoadedSource) -> String {
     let mut services = loaded.desired.services.iter();
-    let found = services.find(|it| it.0.0 == "default/gateway/edge:tcp");
-    found.map_or("not served".to_owned(), |(_, it)| {
+    let found = services.find(|entry| entry.0.0 == "default/gateway/edge:tcp");
+    found.map_or("not served".to_owned(), |(_, service)| {
         format!(
             "{:?}",
-            Vec::from_iter(it.endpoints.values().map(|it| it.weight))
+            Vec::from_iter(service.endpoints.values().map(|endpoint| endpoint.weight))
         )
     })
 }
 
 #[test]
-fn an_edit_shows_in_the_status_and_in_the_endpoints() {
+fn each_manifest_edit_produces_the_expected_condition_and_endpoint_weights() {
     let table = "
         weight: 3 | weight: 3 | edge | Programmed True Programmed | [3, 3, 2]
         weight: 3 | weight: 0 | split/parents/0 | ResolvedRefs True ResolvedRefs | [0, 0, 1]
@@ -97,63 +101,77 @@ fn an_edit_shows_in_the_status_and_in_the_endpoints() {
         Service, name: canary | Service, name: x | split/parents/0 | ResolvedRefs False RefNotPermitted | [1, 1]
         routes, namespace: test | routes | split/parents/0 | ResolvedRefs False RefNotPermitted | [1, 1]
     ";
-    for [from, to, place, condition, expected] in cases(table) {
-        let (loaded, status) = run(&edited(from, to), 0);
+    for [from, to, status_path, condition, expected] in parse_cases(table) {
+        let (loaded, status) = translate_with_status(&parse_edited_manifest(from, to), 0);
         let status = json!(status);
-        let all = status.pointer(&format!("/{place}/conditions")).expect(to);
-        let shown = |it: &Value| format!("{} {} {}", it["type"], it["status"], it["reason"]);
+        let conditions = status
+            .pointer(&format!("/{status_path}/conditions"))
+            .expect(to);
+        let summarize =
+            |entry: &Value| format!("{} {} {}", entry["type"], entry["status"], entry["reason"]);
         assert!(
-            items(all).any(|it| shown(it).replace('"', "") == condition),
-            "{to}: {all:#}"
+            json_array_items(conditions)
+                .any(|entry| summarize(entry).replace('"', "") == condition),
+            "{to}: {conditions:#}"
         );
-        assert_eq!(weights(&loaded), expected, "{to}");
-        assert_eq!(loaded.problems().count(), 0, "{to}");
+        assert_eq!(tcp_listener_weights(&loaded), expected, "{to}");
+        assert_eq!(loaded.file_errors().count(), 0, "{to}");
     }
 }
 
 #[test]
-fn the_gateways_of_other_controllers_are_left_alone() {
-    let (loaded, status) = run(&edited("naru.dev/naru", "example.org/other"), 0);
-    assert!(loaded.desired.balancers.is_empty());
-    assert_eq!((loaded.notes, status), Default::default());
+fn gateways_of_other_controllers_are_ignored() {
+    let (loaded, status) = translate_with_status(
+        &parse_edited_manifest("naru.dev/naru", "example.org/other"),
+        0,
+    );
+    assert!(loaded.desired.address_requests.is_empty());
+    assert_eq!((loaded.warnings, status), Default::default());
 }
 
 #[test]
-fn a_status_is_written_once_and_keeps_the_entries_of_others() {
-    let mut objects = objects(VALID);
-    let (_, mut status) = run(&objects, 0);
+fn an_unchanged_status_is_not_rewritten_and_entries_of_other_controllers_are_preserved() {
+    let mut objects = parse_objects(VALID_MANIFEST);
+    let (_, mut status) = translate_with_status(&objects, 0);
     assert_eq!(status["edge"]["listeners"][0]["attachedRoutes"], 2);
-    let theirs = json!({ "controllerName": "example.org/other" });
-    let parents = json!({ "parents": [status["split"]["parents"][0], theirs] });
+    let foreign_entry = json!({ "controllerName": "example.org/other" });
+    let parents = json!({ "parents": [status["split"]["parents"][0], foreign_entry] });
     Arc::make_mut(&mut objects.tcp_routes[0]).object.status = parents;
     Arc::make_mut(&mut objects.gateways[0]).object.status = status.remove("edge").unwrap();
-    let (_, status) = run(&objects, 1);
+    let (_, status) = translate_with_status(&objects, 1);
     assert_eq!(
         Vec::from_iter(status.keys()),
         ["both", "dns", "naru", "standby"]
     );
 
     objects.gateways.clear();
-    assert_eq!(run(&objects, 2).1["split"], json!({ "parents": [theirs] }));
+    assert_eq!(
+        translate_with_status(&objects, 2).1["split"],
+        json!({ "parents": [foreign_entry] })
+    );
 }
 
 #[test]
-fn changed_slices_give_the_same_as_a_fresh_start() {
+fn incremental_listener_updates_match_a_full_translation() {
     for beside_kube_proxy in [false, true] {
-        let terms = Terms {
+        let options = TranslateOptions {
             beside_kube_proxy,
-            ..Terms::default()
+            ..TranslateOptions::default()
         };
-        let (mut objects, mut known) = (objects(VALID), Known::default());
-        translate(objects.clone(), &terms, &mut known).unwrap();
-        objects.slices = edited("[10.244.1.3]", "[10.244.1.3], conditions: {ready: false}").slices;
-        let again = known.again(&objects, &terms).expect("the short way");
-        assert_eq!(weights(&again), "[3, 1]");
+        let (mut objects, mut cache) = (parse_objects(VALID_MANIFEST), TranslationCache::default());
+        translate(objects.clone(), &options, &mut cache).unwrap();
+        objects.slices =
+            parse_edited_manifest("[10.244.1.3]", "[10.244.1.3], conditions: {ready: false}")
+                .slices;
+        let incremental = cache
+            .translate_incrementally(&objects, &options)
+            .expect("incremental translation");
+        assert_eq!(tcp_listener_weights(&incremental), "[3, 1]");
         assert_eq!(
-            Ok(again),
-            translate(objects.clone(), &terms, &mut Known::default())
+            Ok(incremental),
+            translate(objects.clone(), &options, &mut TranslationCache::default())
         );
-        objects.slices = edited("10.244.1.3", "127.0.0.1").slices;
-        assert!(translate(objects, &terms, &mut known).is_err());
+        objects.slices = parse_edited_manifest("10.244.1.3", "127.0.0.1").slices;
+        assert!(translate(objects, &options, &mut cache).is_err());
     }
 }

@@ -1,6 +1,8 @@
-//! The kinds of `gateway.networking.k8s.io` that Naru reads. All versions of a kind have these fields.
+//! The `gateway.networking.k8s.io` resources that Naru reads. The fields are common to all API
+//! versions of a kind.
 //!
-//! Fields of type `Value` are not interpreted. They are listed so that a manifest may contain them.
+//! Fields of type `Value` are not interpreted. They are declared so that a manifest may contain
+//! them.
 
 use std::borrow::Cow;
 
@@ -10,23 +12,23 @@ use lb_model::Labels;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::object::{Key, Object, since};
+use crate::object::{KubeObject, ObjectKey, last_modified};
 
-/// The API group.
+/// The API group of all Gateway API resources.
 pub const GROUP: &str = "gateway.networking.k8s.io";
 
-/// Names the controller of its Gateways.
+/// A GatewayClass, which names the controller responsible for its Gateways.
 pub type GatewayClass = Resource<ClassSpec>;
-/// An address with ports.
+/// A Gateway: a set of addresses and the listeners on them.
 pub type Gateway = Resource<GatewaySpec>;
-/// Leads TCP listeners to Services.
+/// A TCPRoute, which connects TCP listeners to backend Services.
 pub type TcpRoute = Resource<RouteSpec<false>>;
-/// Leads UDP listeners to Services.
+/// A UDPRoute, which connects UDP listeners to backend Services.
 pub type UdpRoute = Resource<RouteSpec<true>>;
-/// Lets routes of other namespaces use Services.
+/// A ReferenceGrant, which allows routes in other namespaces to reference Services.
 pub type ReferenceGrant = Resource<GrantSpec>;
 
-/// An object of one of these kinds.
+/// A Gateway API object whose kind is determined by its spec type `S`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Resource<S> {
@@ -36,21 +38,21 @@ pub struct Resource<S> {
     kind: String,
     #[serde(default)]
     pub(super) metadata: ObjectMeta,
-    // Some CRDs do not require it, and one such object must not break the list of all.
+    // Some CRDs do not require `spec`, and one object without it must not fail the whole list.
     #[serde(default)]
     pub(super) spec: S,
     #[serde(default)]
     pub(super) status: Value,
 }
 
-/// Identifies a kind by its spec.
-pub trait Spec {
-    /// The kind's name.
+/// Associates a spec type with its Gateway API kind.
+pub trait ResourceSpec {
+    /// The name of the kind, such as `Gateway`.
     const KIND: &'static str;
-    /// Its name in URLs.
+    /// The plural resource name used in API paths.
     const PLURAL: &'static str;
-    /// The version to use if the CRD does not serve `v1`.
-    const OLDER: Option<&'static str> = None;
+    /// The API version to use if the CRD does not serve `v1`.
+    const FALLBACK_VERSION: Option<&'static str> = None;
 }
 
 /// The spec of a [`GatewayClass`].
@@ -106,13 +108,13 @@ pub(super) struct Listener {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct AllowedRoutes {
-    pub(super) namespaces: Namespaces,
+    pub(super) namespaces: RouteNamespaces,
     pub(super) kinds: Vec<Reference>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Namespaces {
+pub(super) struct RouteNamespaces {
     pub(super) from: Option<String>,
     pub(super) selector: Option<LabelSelector>,
 }
@@ -141,7 +143,7 @@ pub struct GrantSpec {
     pub(super) to: Vec<Reference>,
 }
 
-/// A reference to a parent, a backend or a kind. Each uses some of the fields.
+/// A reference to a parent Gateway, a backend or a kind. Each use sets only some of the fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Reference {
@@ -155,45 +157,46 @@ pub(super) struct Reference {
 }
 
 impl Reference {
-    /// Whether it refers to this kind, which is also the default.
-    pub(super) fn is(&self, group: &str, kind: &str) -> bool {
-        self.group.as_deref().is_none_or(|it| it == group)
-            && self.kind.as_deref().is_none_or(|it| it == kind)
+    /// Returns whether the reference has this group and kind. An unset group or kind matches.
+    pub(super) fn matches_kind(&self, group: &str, kind: &str) -> bool {
+        self.group.as_deref().is_none_or(|value| value == group)
+            && self.kind.as_deref().is_none_or(|value| value == kind)
     }
 
-    /// The object that it names. The default namespace is that of the referring object.
-    pub(super) fn key(&self, from: &Key) -> Key {
-        Key {
+    /// Returns the key of the referenced object. The namespace defaults to that of the referring
+    /// object `from`.
+    pub(super) fn target_key(&self, from: &ObjectKey) -> ObjectKey {
+        ObjectKey {
             namespace: self.namespace.as_ref().unwrap_or(&from.namespace).clone(),
             name: self.name.clone().unwrap_or_default(),
         }
     }
 }
 
-impl Spec for ClassSpec {
+impl ResourceSpec for ClassSpec {
     const KIND: &'static str = "GatewayClass";
     const PLURAL: &'static str = "gatewayclasses";
 }
 
-impl Spec for GatewaySpec {
+impl ResourceSpec for GatewaySpec {
     const KIND: &'static str = "Gateway";
     const PLURAL: &'static str = "gateways";
 }
 
-impl<const UDP: bool> Spec for RouteSpec<UDP> {
+impl<const UDP: bool> ResourceSpec for RouteSpec<UDP> {
     const KIND: &'static str = if UDP { "UDPRoute" } else { "TCPRoute" };
     const PLURAL: &'static str = if UDP { "udproutes" } else { "tcproutes" };
-    const OLDER: Option<&'static str> = Some("v1alpha2");
+    const FALLBACK_VERSION: Option<&'static str> = Some("v1alpha2");
 }
 
-impl Spec for GrantSpec {
+impl ResourceSpec for GrantSpec {
     const KIND: &'static str = "ReferenceGrant";
     const PLURAL: &'static str = "referencegrants";
-    const OLDER: Option<&'static str> = Some("v1beta1");
+    const FALLBACK_VERSION: Option<&'static str> = Some("v1beta1");
 }
 
-impl<S: Spec> kube_core::Resource for Resource<S> {
-    /// The version.
+impl<S: ResourceSpec> kube_core::Resource for Resource<S> {
+    /// The API version, which is selected at run time.
     type DynamicType = &'static str;
     type Scope = DynamicResourceScope;
 
@@ -222,20 +225,20 @@ impl<S: Spec> kube_core::Resource for Resource<S> {
     }
 }
 
-impl<S: Spec> Object for Resource<S> {
+impl<S: ResourceSpec> KubeObject for Resource<S> {
     fn kind_name() -> Cow<'static, str> {
         S::KIND.into()
     }
 
-    fn key(&self) -> Key {
-        let mut key = Key::of(&self.metadata);
+    fn key(&self) -> ObjectKey {
+        let mut key = ObjectKey::from_metadata(&self.metadata);
         if S::KIND == ClassSpec::KIND {
             key.namespace.clear();
         }
         key
     }
 
-    fn since(&self) -> Option<&Time> {
-        since(&self.metadata)
+    fn last_modified(&self) -> Option<&Time> {
+        last_modified(&self.metadata)
     }
 }

@@ -1,4 +1,4 @@
-//! What a Service of type LoadBalancer asks of a load balancer: addresses, a pool, company.
+//! Parses a LoadBalancer Service's address request: specific IPs, a pool, and an IP sharing key.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,36 +7,37 @@ use std::{
 
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service, ServiceSpec};
 use lb_common::Family;
-use lb_model::{Balancer, Labels, TrafficPolicy};
+use lb_model::{AddressRequest, Labels, TrafficPolicy};
 
-use super::Key;
-use crate::{About, rules};
+use super::ObjectKey;
+use crate::{ObjectReporter, rules};
 
-/// MetalLB's annotations; the deprecated prefix is still read, and the other one wins.
-const PREFIXES: [&str; 2] = ["metallb.io/", "metallb.universe.tf/"];
-const ADDRESSES: &str = "loadBalancerIPs";
-const POOL: &str = "address-pool";
-const SHARING: &str = "allow-shared-ip";
+/// The prefixes of MetalLB's annotations. The current prefix takes precedence over the deprecated
+/// one.
+const METALLB_PREFIXES: [&str; 2] = ["metallb.io/", "metallb.universe.tf/"];
+const IPS_ANNOTATION: &str = "loadBalancerIPs";
+const POOL_ANNOTATION: &str = "address-pool";
+const SHARING_ANNOTATION: &str = "allow-shared-ip";
 
-/// Whether an annotation says what its author wants of Naru, and may say it wrongly: of a pool, and
-/// of company, any text is one.
-pub(crate) fn is_wish(annotation: &str) -> bool {
-    let mut prefixes = PREFIXES.iter();
+/// Returns whether this annotation can be invalid: `naru.dev/*` and `loadBalancerIPs`. Pool names
+/// and sharing keys accept any text.
+pub(crate) fn is_validated_annotation(annotation: &str) -> bool {
+    let mut prefixes = METALLB_PREFIXES.iter();
     annotation.starts_with(super::annotations::PREFIX)
-        || prefixes.any(|it| annotation.strip_prefix(it) == Some(ADDRESSES))
+        || prefixes.any(|prefix| annotation.strip_prefix(prefix) == Some(IPS_ANNOTATION))
 }
 
-/// Reads it. Where there are pools, addresses of its status that cannot be are passed over:
-/// they are no wish of its author. What follows from its ports is not known yet.
-pub(super) fn wish(
+/// Parses the address request of a Service. With pools, invalid IPs in the status are ignored,
+/// because the user did not write them. The caller fills in the fields that depend on the ports.
+pub(super) fn parse_request(
     service: &Service,
     spec: &ServiceSpec,
-    pooled: bool,
-    about: &mut About<'_>,
-) -> Balancer {
+    pools_only: bool,
+    reporter: &mut ObjectReporter<'_>,
+) -> AddressRequest {
     let annotations = service.metadata.annotations.as_ref();
     let annotated = |name: &str| {
-        PREFIXES.iter().find_map(|prefix| {
+        METALLB_PREFIXES.iter().find_map(|prefix| {
             let key = format!("{prefix}{name}");
             let value = annotations?.get(&key)?.trim();
             Some((key, value)).filter(|(_, value)| !value.is_empty())
@@ -44,13 +45,13 @@ pub(super) fn wish(
     };
     let value = |name: &str| annotated(name).map(|(_, value)| value.to_owned());
     let field = spec.load_balancer_ip.as_deref().filter(|ip| !ip.is_empty());
-    let asked: Vec<&str> = match (field, annotated(ADDRESSES)) {
+    let requested_ips: Vec<&str> = match (field, annotated(IPS_ANNOTATION)) {
         (Some(_), Some((key, _))) => {
-            let what = format!(
+            let message = format!(
                 "both spec.loadBalancerIP and the annotation {key} request an \
                                 address"
             );
-            about.problem(what, "keep one of them");
+            reporter.add_problem(message, "keep one of them");
             Vec::new()
         }
         (Some(ip), None) => vec![ip],
@@ -58,81 +59,88 @@ pub(super) fn wish(
         (None, None) => Vec::new(),
     };
     let mut requested = Vec::new();
-    for text in &asked {
-        let ip = about.read(rules::vip(text));
+    for text in &requested_ips {
+        let ip = reporter.ok_or_report(rules::parse_vip(text));
         requested.extend(ip.filter(|ip| !requested.contains(ip)));
     }
-    let mut given = Vec::new();
-    for text in ingress(service).iter().filter_map(|it| it.ip.as_deref()) {
-        let ip = rules::vip(text);
-        given.extend(match !pooled && asked.is_empty() {
-            true => about.read(ip),
+    let mut assigned = Vec::new();
+    for text in load_balancer_ingress(service)
+        .iter()
+        .filter_map(|entry| entry.ip.as_deref())
+    {
+        let ip = rules::parse_vip(text);
+        assigned.extend(match !pools_only && requested_ips.is_empty() {
+            true => reporter.ok_or_report(ip),
             false => ip.ok(),
         });
     }
-    let pool = value(POOL);
-    if let Some(pool) = pool.as_ref().filter(|_| !pooled) {
-        about.note(format!("it requests pool {pool}, but no pool is defined"));
+    let pool = value(POOL_ANNOTATION);
+    if let Some(pool) = pool.as_ref().filter(|_| !pools_only) {
+        reporter.warn(format!("it requests pool {pool}, but no pool is defined"));
     }
-    Balancer {
-        namespace: Key::of(&service.metadata).namespace,
+    AddressRequest {
+        namespace: ObjectKey::from_metadata(&service.metadata).namespace,
         namespace_labels: Labels::new(),
         labels: service.metadata.labels.clone().unwrap_or_default(),
-        requested,
-        pool,
-        given,
+        requested_addresses: requested,
+        requested_pool: pool,
+        status_addresses: assigned,
         families: Vec::new(),
-        one_family_will_do: spec.ip_family_policy.as_deref() == Some("PreferDualStack"),
-        sharing_key: value(SHARING),
+        prefer_dual_stack: spec.ip_family_policy.as_deref() == Some("PreferDualStack"),
+        sharing_key: value(SHARING_ANNOTATION),
         backend_key: String::new(),
         external_policy: TrafficPolicy::default(),
         ports: BTreeMap::new(),
     }
 }
 
-/// What a Service says that it was given.
-pub fn ingress(service: &Service) -> &[LoadBalancerIngress] {
+/// Returns the Service's `status.loadBalancer.ingress` entries.
+pub fn load_balancer_ingress(service: &Service) -> &[LoadBalancerIngress] {
     let status = service.status.as_ref();
-    let ingress = status.and_then(|it| it.load_balancer.as_ref()?.ingress.as_deref());
+    let ingress = status.and_then(|status| status.load_balancer.as_ref()?.ingress.as_deref());
     ingress.unwrap_or_default()
 }
 
-/// The addresses that another load balancer gave, as far as whoever proxies serves them: as
-/// kube-proxy has it, all but those of `ipMode: Proxy`.
-pub(super) fn served_elsewhere(service: &Service) -> BTreeSet<IpAddr> {
-    let all = ingress(service).iter();
-    let served = all.filter(|it| it.ip_mode.as_deref() != Some("Proxy"));
+/// Returns the ingress IPs that a service proxy must serve for another load balancer. As in
+/// kube-proxy, these are all except those with `ipMode: Proxy`.
+pub(super) fn proxied_ingress_ips(service: &Service) -> BTreeSet<IpAddr> {
+    let all = load_balancer_ingress(service).iter();
+    let served = all.filter(|entry| entry.ip_mode.as_deref() != Some("Proxy"));
     served
-        .filter_map(|it| rules::vip(it.ip.as_deref()?).ok())
+        .filter_map(|entry| rules::parse_vip(entry.ip.as_deref()?).ok())
         .collect()
 }
 
-/// The families of the cluster IPs that a Service was given.
-pub(super) fn cluster_families(spec: &ServiceSpec) -> impl Iterator<Item = Family> {
+/// Returns the IP families of the Service's cluster IPs.
+pub(super) fn cluster_ip_families(spec: &ServiceSpec) -> impl Iterator<Item = Family> {
     let cluster = spec.cluster_ips.iter().flatten().chain(&spec.cluster_ip);
     let cluster = cluster.filter_map(|ip| ip.parse::<IpAddr>().ok());
     cluster.map(Family::of)
 }
 
-/// The families that it needs addresses of, that of `ipFamilies[0]` first: those that it declares,
-/// less those that the cluster gave it no cluster IP of where it merely prefers both.
-pub(super) fn families(
+/// Returns the IP families that need a load balancer IP, with `ipFamilies[0]` first. These are the
+/// declared families, but with `PreferDualStack` only those that have a cluster IP. If none are
+/// declared, the requested IPs or the cluster IPs decide.
+pub(super) fn required_families(
     declared: &BTreeSet<Family>,
     spec: &ServiceSpec,
-    wish: &Balancer,
+    request: &AddressRequest,
 ) -> Vec<Family> {
-    let cluster: BTreeSet<_> = cluster_families(spec).collect();
+    let cluster: BTreeSet<_> = cluster_ip_families(spec).collect();
     let prefers = spec.ip_family_policy.as_deref() == Some("PreferDualStack");
     let families = match (declared.is_empty(), cluster.is_empty()) {
         (false, false) if prefers => cluster,
         (false, _) => declared.clone(),
-        (true, _) if !wish.requested.is_empty() => {
-            wish.requested.iter().copied().map(Family::of).collect()
-        }
+        (true, _) if !request.requested_addresses.is_empty() => request
+            .requested_addresses
+            .iter()
+            .copied()
+            .map(Family::of)
+            .collect(),
         (true, _) => cluster,
     };
-    let first = spec.ip_families.as_ref().and_then(|it| it.first());
+    let first = spec.ip_families.as_ref().and_then(|names| names.first());
     let mut families: Vec<_> = families.into_iter().collect();
-    families.sort_by_key(|family| first.is_some_and(|it| it != family.name()));
+    families.sort_by_key(|family| first.is_some_and(|name| name != family.name()));
     families
 }

@@ -1,186 +1,212 @@
-//! Where clients reach a Service: its addresses, their families, its node ports, its
-//! cluster IPs.
+//! Determines where a Service is reachable: load balancer IPs, external IPs, cluster IPs, node
+//! ports and IP families.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
 use k8s_openapi::api::core::v1::{Service, ServiceSpec};
 use lb_common::Family;
-use lb_model::Balancer;
+use lb_model::AddressRequest;
 
-use super::{LOAD_BALANCER_CLASS, Terms, address_request, input::Port, policies};
-use crate::{About, rules};
+use super::{LOAD_BALANCER_CLASS, TranslateOptions, address_request, input::ParsedPort, policies};
+use crate::{ObjectReporter, rules};
 
-/// In the place of a cluster IP: clients find the endpoints by DNS.
+/// The `clusterIP` value of a headless Service, whose clients find the endpoints through DNS.
 const HEADLESS: &str = "None";
 
-/// Where clients reach a Service.
+/// The IP addresses of a Service, and whether its node ports are served.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Addresses {
-    /// Given to this Service, to be claimed on the LAN.
-    pub(super) load_balancer: BTreeSet<IpAddr>,
-    /// What it asks of a load balancer, if naru is that.
-    pub(super) wish: Option<Balancer>,
-    /// Whether its addresses on the LAN come from a pool, later.
-    pub(super) pooled: bool,
-    /// `spec.externalIPs`, and what another load balancer gave: somebody else brings their packets
-    /// to the node.
-    pub(super) external: BTreeSet<IpAddr>,
-    /// `spec.clusterIPs`: for sockets of the node and its pods alone.
-    pub(super) cluster: BTreeSet<IpAddr>,
-    /// Whether node ports that are written are served.
-    pub(super) node_ports: bool,
-    /// Whether node ports that are written are kube-proxy's.
-    pub(super) node_ports_left: bool,
-    /// Whether each port should have a node port.
-    pub(super) wants_node_ports: bool,
-    /// The families that it is of, as far as it says; empty where nothing tells.
+pub(super) struct ServiceAddresses {
+    /// The load balancer IPs to announce on the LAN. Empty if they are allocated from a pool.
+    pub(super) load_balancer_ips: BTreeSet<IpAddr>,
+    /// The Service's request for load balancer IPs, or `None` if Naru is not its load balancer.
+    pub(super) address_request: Option<AddressRequest>,
+    /// Whether the load balancer IPs will be allocated from a pool in a later step.
+    pub(super) from_pool: bool,
+    /// `spec.externalIPs` and IPs assigned by another load balancer. Naru serves them but does not
+    /// announce them.
+    pub(super) external_ips: BTreeSet<IpAddr>,
+    /// `spec.clusterIPs`, which are served only to sockets on this node and in its pods.
+    pub(super) cluster_ips: BTreeSet<IpAddr>,
+    /// Whether Naru serves the node ports listed in the spec.
+    pub(super) serves_node_ports: bool,
+    /// Whether the node ports listed in the spec are left to kube-proxy.
+    pub(super) kube_proxy_node_ports: bool,
+    /// Whether every port is expected to have a node port, as for type NodePort.
+    pub(super) expects_node_ports: bool,
+    /// The Service's IP families. Empty if neither its spec nor its addresses indicate one.
     pub(super) families: BTreeSet<Family>,
 }
 
-impl Addresses {
-    /// Whether there is a way to a port.
-    pub(super) fn reach(&self, port: &Port) -> bool {
-        let drains = self.node_ports_left && port.on_node.is_some();
-        !self.cluster.is_empty() || self.take_packets(port) || drains
+impl ServiceAddresses {
+    /// Returns whether the port has any frontend, including a cluster IP or a node port that is
+    /// being drained.
+    pub(super) fn is_reachable(&self, port: &ParsedPort) -> bool {
+        let drains = self.kube_proxy_node_ports && port.node_port.is_some();
+        !self.cluster_ips.is_empty() || self.is_externally_reachable(port) || drains
     }
 
-    /// Whether there is a way in to a port from outside.
-    pub(super) fn take_packets(&self, port: &Port) -> bool {
-        let named = !self.load_balancer.is_empty() || !self.external.is_empty();
-        named || self.pooled || self.node_ports && port.on_node.is_some()
+    /// Returns whether the port is reachable from outside through a load balancer IP, an external
+    /// IP or a node port.
+    pub(super) fn is_externally_reachable(&self, port: &ParsedPort) -> bool {
+        let has_address = !self.load_balancer_ips.is_empty() || !self.external_ips.is_empty();
+        has_address || self.from_pool || self.serves_node_ports && port.node_port.is_some()
     }
 }
 
-impl Terms {
-    /// Whether a Service of type LoadBalancer is for this load balancer.
-    pub(crate) fn is_ours(&self, spec: &ServiceSpec) -> bool {
-        let of = spec.load_balancer_class.as_deref();
-        match self.class.as_deref() {
-            Some(class) => of == Some(class),
-            None => of.is_none_or(|of| of == LOAD_BALANCER_CLASS),
+impl TranslateOptions {
+    /// Returns whether a LoadBalancer Service has a `loadBalancerClass` that Naru handles.
+    pub(crate) fn matches_class(&self, spec: &ServiceSpec) -> bool {
+        let service_class = spec.load_balancer_class.as_deref();
+        match self.load_balancer_class.as_deref() {
+            Some(class) => service_class == Some(class),
+            None => service_class.is_none_or(|class| class == LOAD_BALANCER_CLASS),
         }
     }
 }
 
-/// Reads them; `None` for a Service that is not to be served, or that nobody reaches.
-pub(super) fn read(
+/// Parses the addresses of a Service. Returns `None` if the Service is of type ExternalName or has
+/// no address or node port.
+pub(super) fn parse_addresses(
     service: &Service,
     spec: &ServiceSpec,
-    terms: &Terms,
-    about: &mut About<'_>,
-) -> Option<Addresses> {
-    let mut found = Addresses::default();
-    let declared = declared(spec, about);
+    options: &TranslateOptions,
+    reporter: &mut ObjectReporter<'_>,
+) -> Option<ServiceAddresses> {
+    let mut addresses = ServiceAddresses::default();
+    let declared = parse_ip_families(spec, reporter);
     let mut external = spec.external_ips.as_deref().unwrap_or_default();
-    let cluster = cluster_addresses(spec);
+    let cluster = cluster_ips(spec);
     match spec.type_.as_deref().unwrap_or("ClusterIP") {
-        "LoadBalancer" if terms.is_ours(spec) => {
-            let wish = address_request::wish(service, spec, terms.pooled, about);
-            found.pooled = terms.pooled;
-            if !terms.pooled {
-                let has = match wish.requested.as_slice() {
-                    [] => &wish.given,
+        "LoadBalancer" if options.matches_class(spec) => {
+            let request =
+                address_request::parse_request(service, spec, options.pools_only, reporter);
+            addresses.from_pool = options.pools_only;
+            if !options.pools_only {
+                let ips = match request.requested_addresses.as_slice() {
+                    [] => &request.status_addresses,
                     requested => requested,
                 };
-                found.load_balancer = has.iter().copied().collect();
-                if found.load_balancer.is_empty() {
-                    about.note(
+                addresses.load_balancer_ips = ips.iter().copied().collect();
+                if addresses.load_balancer_ips.is_empty() {
+                    reporter.warn(
                         "it has no address, and there is no pool to take one from: set \
                          spec.loadBalancerIP, or define an IPAddressPool",
                     );
                 }
             }
-            found.wish = Some(wish);
-            found.node_ports = true;
+            addresses.address_request = Some(request);
+            addresses.serves_node_ports = true;
         }
         "LoadBalancer" => {
-            let other = spec.load_balancer_class.as_deref();
-            let other = other.map_or("no class".to_owned(), |it| format!("class {it}"));
-            let own = terms.class.as_deref().unwrap_or(LOAD_BALANCER_CLASS);
-            about.note(format!(
-                "another load balancer gives it addresses: {other} (naru's class is {own})"
+            let other_class = spec.load_balancer_class.as_deref();
+            let other_class =
+                other_class.map_or("no class".to_owned(), |class| format!("class {class}"));
+            let own_class = options
+                .load_balancer_class
+                .as_deref()
+                .unwrap_or(LOAD_BALANCER_CLASS);
+            reporter.warn(format!(
+                "another load balancer gives it addresses: {other_class} (naru's class is {own_class})"
             ));
-            // Where that one sends packets on, or to whom it gives an address that is the nodes' own
-            // to serve.
-            found.node_ports = true;
-            if terms.beside_kube_proxy {
+            // The other load balancer forwards traffic to the node ports, or assigns an address
+            // that the nodes must serve themselves.
+            addresses.serves_node_ports = true;
+            if options.beside_kube_proxy {
                 external = &[];
-            } else if !policies::has_ranges(service, spec) {
-                // Only addresses that Naru gives are guarded.
-                found.external = address_request::served_elsewhere(service);
+            } else if !policies::has_source_ranges(service, spec) {
+                // Naru enforces source ranges only on addresses that it allocates, so it does not
+                // serve these if ranges are set.
+                addresses.external_ips = address_request::proxied_ingress_ips(service);
             }
         }
-        "NodePort" => (found.node_ports, found.wants_node_ports) = (true, true),
+        "NodePort" => (addresses.serves_node_ports, addresses.expects_node_ports) = (true, true),
         "ClusterIP" => {
             if external.is_empty() && cluster.is_empty() && !is_headless(spec) {
-                about.note(
+                reporter.warn(
                     "it has no cluster IP, and Naru does not allocate one: set \
                             spec.clusterIP",
                 );
             }
         }
         "ExternalName" => {
-            about.note("type ExternalName is served by DNS alone, so there is nothing to balance");
+            reporter
+                .warn("type ExternalName is served by DNS alone, so there is nothing to balance");
             return None;
         }
-        other => about.problem(
+        other => reporter.add_problem(
             format!("spec.type `{other}` does not exist"),
             "write LoadBalancer, NodePort or ClusterIP",
         ),
     }
     if is_headless(spec) && !external.is_empty() {
-        // As kube-proxy does, which passes such Services over.
-        about.note("its external IPs are not served, because it is headless (clusterIP: None)");
+        // kube-proxy also skips headless Services.
+        reporter.warn("its external IPs are not served, because it is headless (clusterIP: None)");
         external = &[];
     }
     for text in external {
-        found.external.extend(about.read(rules::vip(text)));
+        addresses
+            .external_ips
+            .extend(reporter.ok_or_report(rules::parse_vip(text)));
     }
-    found
-        .external
-        .retain(|ip| !found.load_balancer.contains(ip));
+    addresses
+        .external_ips
+        .retain(|ip| !addresses.load_balancer_ips.contains(ip));
     for text in cluster {
-        found.cluster.extend(about.read(rules::vip(text)));
+        addresses
+            .cluster_ips
+            .extend(reporter.ok_or_report(rules::parse_vip(text)));
     }
 
     let undeclared = |ip: &&IpAddr| !declared.is_empty() && !declared.contains(&Family::of(**ip));
-    let asked = found.wish.iter().flat_map(|wish| &wish.requested);
-    for ip in asked.chain(&found.load_balancer).filter(undeclared) {
-        about.problem(
+    let requested = addresses
+        .address_request
+        .iter()
+        .flat_map(|request| &request.requested_addresses);
+    for ip in requested
+        .chain(&addresses.load_balancer_ips)
+        .filter(undeclared)
+    {
+        reporter.add_problem(
             format!("{ip} is of a family that spec.ipFamilies does not name"),
             "name both families there, with ipFamilyPolicy PreferDualStack, or remove it",
         );
     }
-    // As kube-proxy does: the field is older than families.
-    found.external.retain(|ip| {
+    // Skip these without an error, as kube-proxy does: `externalIPs` predates `ipFamilies`.
+    addresses.external_ips.retain(|ip| {
         let skipped = undeclared(&ip);
         if skipped {
-            about.note(format!(
+            reporter.warn(format!(
                 "external IP {ip} is of a family that spec.ipFamilies does not name"
             ));
         }
         !skipped
     });
-    if let Some(wish) = &mut found.wish {
-        wish.families = address_request::families(&declared, spec, wish);
+    if let Some(request) = &mut addresses.address_request {
+        request.families = address_request::required_families(&declared, spec, request);
     }
-    found.families = families(declared, spec, &found);
-    if terms.beside_kube_proxy {
-        found.cluster.clear();
-        found.node_ports_left = found.node_ports;
-        (found.node_ports, found.wants_node_ports) = (false, false);
+    addresses.families = effective_families(declared, spec, &addresses);
+    if options.beside_kube_proxy {
+        addresses.cluster_ips.clear();
+        addresses.kube_proxy_node_ports = addresses.serves_node_ports;
+        (addresses.serves_node_ports, addresses.expects_node_ports) = (false, false);
     }
-    let has_node_ports = (found.node_ports || found.node_ports_left) && writes_node_ports(spec);
-    let on_node = found.wants_node_ports || has_node_ports;
-    let named = [&found.load_balancer, &found.external, &found.cluster];
-    let reachable = on_node || found.pooled || named.iter().any(|addresses| !addresses.is_empty());
-    reachable.then_some(found)
+    let has_node_ports = (addresses.serves_node_ports || addresses.kube_proxy_node_ports)
+        && specifies_node_ports(spec);
+    let uses_node_ports = addresses.expects_node_ports || has_node_ports;
+    let ip_sets = [
+        &addresses.load_balancer_ips,
+        &addresses.external_ips,
+        &addresses.cluster_ips,
+    ];
+    let reachable =
+        uses_node_ports || addresses.from_pool || ip_sets.iter().any(|ips| !ips.is_empty());
+    reachable.then_some(addresses)
 }
 
-/// The cluster IPs that a Service was given; none where it is headless.
-fn cluster_addresses(spec: &ServiceSpec) -> Vec<&str> {
+/// Returns the cluster IPs of a Service. The list is empty for a headless Service.
+fn cluster_ips(spec: &ServiceSpec) -> Vec<&str> {
     let listed = spec.cluster_ips.as_deref().unwrap_or_default();
-    // The older field names the first of them, or stands alone in older manifests.
+    // `clusterIP` repeats the first of `clusterIPs`, and is the only field in older manifests.
     let listed = match listed {
         [] => spec.cluster_ip.as_slice(),
         listed => listed,
@@ -196,23 +222,23 @@ fn is_headless(spec: &ServiceSpec) -> bool {
     all.any(|text| text == HEADLESS)
 }
 
-fn writes_node_ports(spec: &ServiceSpec) -> bool {
+fn specifies_node_ports(spec: &ServiceSpec) -> bool {
     let mut ports = spec.ports.iter().flatten();
     ports.any(|port| port.node_port.is_some_and(|number| number != 0))
 }
 
-/// The families that `spec.ipFamilies` and `spec.ipFamilyPolicy` name.
-fn declared(spec: &ServiceSpec, about: &mut About<'_>) -> BTreeSet<Family> {
+/// Parses the IP families declared by `spec.ipFamilies` and `spec.ipFamilyPolicy`.
+fn parse_ip_families(spec: &ServiceSpec, reporter: &mut ObjectReporter<'_>) -> BTreeSet<Family> {
     let both = [Family::V4, Family::V6];
     let mut families = BTreeSet::new();
     for text in spec.ip_families.iter().flatten() {
         match both.into_iter().find(|family| family.name() == text) {
             Some(family) if families.insert(family) => {}
-            Some(_) => about.problem(
+            Some(_) => reporter.add_problem(
                 format!("spec.ipFamilies names {text} twice"),
                 "name it once",
             ),
-            None => about.problem(
+            None => reporter.add_problem(
                 format!("spec.ipFamilies: `{text}` is not an address family"),
                 "write IPv4 or IPv6",
             ),
@@ -220,13 +246,13 @@ fn declared(spec: &ServiceSpec, about: &mut About<'_>) -> BTreeSet<Family> {
     }
     match spec.ip_family_policy.as_deref() {
         None | Some("") => {}
-        Some("SingleStack") if families.len() > 1 => about.problem(
+        Some("SingleStack") if families.len() > 1 => reporter.add_problem(
             "ipFamilyPolicy is SingleStack, but spec.ipFamilies names two",
             "write PreferDualStack, or name one family",
         ),
         Some("SingleStack") => {}
         Some("PreferDualStack" | "RequireDualStack") => families.extend(both),
-        Some(other) => about.problem(
+        Some(other) => reporter.add_problem(
             format!("spec.ipFamilyPolicy `{other}` does not exist"),
             "write SingleStack, PreferDualStack or RequireDualStack",
         ),
@@ -234,18 +260,22 @@ fn declared(spec: &ServiceSpec, about: &mut About<'_>) -> BTreeSet<Family> {
     families
 }
 
-/// The families that a Service is of: those it names, else those of its addresses.
-fn families(
+/// Returns the declared IP families, or the families of the Service's addresses if none are
+/// declared.
+fn effective_families(
     declared: BTreeSet<Family>,
     spec: &ServiceSpec,
-    addresses: &Addresses,
+    addresses: &ServiceAddresses,
 ) -> BTreeSet<Family> {
     if !declared.is_empty() {
         return declared;
     }
-    let given = addresses.load_balancer.union(&addresses.external).copied();
-    let given = given.map(Family::of);
-    given
-        .chain(address_request::cluster_families(spec))
+    let assigned = addresses
+        .load_balancer_ips
+        .union(&addresses.external_ips)
+        .copied();
+    let assigned = assigned.map(Family::of);
+    assigned
+        .chain(address_request::cluster_ip_families(spec))
         .collect()
 }

@@ -1,4 +1,4 @@
-//! Naru's own choices for a Service, `naru.dev/…`.
+//! Parses the `naru.dev/*` annotations of a Service.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -6,17 +6,17 @@ use lb_common::Algorithm;
 use lb_model::Service;
 
 use crate::{
-    About, health,
-    rules::{self, Objection},
+    ObjectReporter, health,
+    rules::{self, ValidationError},
 };
 
 pub(super) const PREFIX: &str = "naru.dev/";
-/// The annotations of a Service that Naru reads, with their meaning in Markdown.
+/// The Service annotations that Naru reads, each with its description in Markdown.
 pub const ANNOTATIONS: [(&str, &str); 9] = [
     (
         "naru.dev/algorithm",
         "`round-robin` or `maglev`, which chooses by a hash of addresses and ports. The default is \
-         `round-robin`, and `maglev` for addresses that routers are told by BGP",
+         `round-robin`, and `maglev` for addresses that are advertised by BGP",
     ),
     (
         "naru.dev/weights",
@@ -31,7 +31,7 @@ pub const ANNOTATIONS: [(&str, &str); 9] = [
     (
         "naru.dev/mode",
         "how packets reach pods on other nodes: `nat` or `dsr`. The default is `nat`, and `dsr` for \
-         addresses that routers are told by BGP",
+         addresses that are advertised by BGP",
     ),
     (
         "naru.dev/health-check",
@@ -56,13 +56,13 @@ pub const ANNOTATIONS: [(&str, &str); 9] = [
     ),
 ];
 
-/// Those that are Naru's own.
-fn known() -> Vec<&'static str> {
+/// Returns the names of the supported `naru.dev/*` annotations.
+fn naru_annotation_names() -> Vec<&'static str> {
     let all = ANNOTATIONS.iter().map(|(name, _)| *name);
     all.filter(|name| name.starts_with(PREFIX)).collect()
 }
 
-/// Weights by endpoint address, or by what the endpoint is called.
+/// The weights from the `naru.dev/weights` annotation, keyed by endpoint IP or pod name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Weights {
     by_address: BTreeMap<IpAddr, u32>,
@@ -70,90 +70,97 @@ pub(super) struct Weights {
 }
 
 impl Weights {
-    /// The weight of an endpoint; its address says more than its name.
-    pub(super) fn of(&self, address: IpAddr, name: Option<&str>) -> u32 {
+    /// Returns the weight of an endpoint, 1 by default. An entry for its IP takes precedence over
+    /// one for its pod name.
+    pub(super) fn weight_for(&self, address: IpAddr, name: Option<&str>) -> u32 {
         let by_name = || self.by_name.get(name?);
         let weight = self.by_address.get(&address).or_else(by_name);
         weight.copied().unwrap_or(1)
     }
 
-    /// The keys that no endpoint of `(address, name)` answers to.
-    pub(super) fn unused(&self, endpoints: &[(IpAddr, Option<String>)]) -> Vec<String> {
+    /// Returns the IPs and pod names in the annotation that match none of `endpoints`.
+    pub(super) fn unmatched_keys(&self, endpoints: &[(IpAddr, Option<String>)]) -> Vec<String> {
         let endpoints = endpoints
             .iter()
             .map(|(address, name)| (address, name.as_ref()));
         let (addresses, names): (Vec<_>, Vec<_>) = endpoints.unzip();
         let by_address = self.by_address.keys();
-        let by_address = by_address.filter(|it| !addresses.contains(it));
-        let by_name = self.by_name.keys().filter(|it| !names.contains(&Some(it)));
+        let by_address = by_address.filter(|ip| !addresses.contains(ip));
+        let by_name = self
+            .by_name
+            .keys()
+            .filter(|name| !names.contains(&Some(name)));
         let by_address = by_address.map(IpAddr::to_string);
         by_address.chain(by_name.cloned()).collect()
     }
 }
 
-/// Reads the annotations that are naru's, for each port of a Service alike.
-pub(super) fn read(
+/// Applies the `naru.dev/*` annotations to `service`, the template for all ports, and returns the
+/// endpoint weights.
+pub(super) fn apply_annotations(
     annotations: Option<&BTreeMap<String, String>>,
     service: &mut Service,
-    about: &mut About<'_>,
+    reporter: &mut ObjectReporter<'_>,
 ) -> Weights {
     let mut weights = Weights::default();
-    let ours = annotations.into_iter().flatten();
-    for (key, value) in ours.filter(|(key, _)| key.starts_with(PREFIX)) {
-        let read = match &key[PREFIX.len()..] {
-            "algorithm" => rules::algorithm(value).map(|it| {
-                service.algorithm = it;
-                service.chosen.algorithm = true;
+    let entries = annotations.into_iter().flatten();
+    for (key, value) in entries.filter(|(key, _)| key.starts_with(PREFIX)) {
+        let result = match &key[PREFIX.len()..] {
+            "algorithm" => rules::parse_algorithm(value).map(|algorithm| {
+                service.algorithm = algorithm;
+                service.explicit.algorithm = true;
             }),
-            "maglev-slots" => maglev_slots(value).map(|it| service.maglev_slots = it),
-            "health-check" => health::read(value).map(|it| service.health_check = Some(it)),
-            "mode" => rules::mode(value).map(|it| {
-                service.elsewhere = it;
-                service.chosen.mode = true;
+            "maglev-slots" => parse_maglev_slots(value).map(|slots| service.maglev_slots = slots),
+            "health-check" => {
+                health::parse_health_check(value).map(|check| service.health_check = Some(check))
+            }
+            "mode" => rules::parse_mode(value).map(|mode| {
+                service.remote_mode = mode;
+                service.explicit.mode = true;
             }),
-            "weights" => read_weights(value).map(|it| weights = it),
-            _ => Err(Objection::new(
+            "weights" => parse_weights(value).map(|parsed| weights = parsed),
+            _ => Err(ValidationError::new(
                 "naru does not know this annotation",
-                format!("use one of {}", known().join(", ")),
+                format!("use one of {}", naru_annotation_names().join(", ")),
             )),
         };
-        about.read_in(&format!("annotation {key}"), read);
+        reporter.ok_or_report_field(&format!("annotation {key}"), result);
     }
-    let sized = annotations.is_some_and(|all| all.contains_key("naru.dev/maglev-slots"));
-    if sized && service.algorithm != Algorithm::Maglev {
-        about.note("naru.dev/maglev-slots has no effect without `naru.dev/algorithm: maglev`");
+    let has_slots = annotations.is_some_and(|all| all.contains_key("naru.dev/maglev-slots"));
+    if has_slots && service.algorithm != Algorithm::Maglev {
+        reporter.warn("naru.dev/maglev-slots has no effect without `naru.dev/algorithm: maglev`");
     }
     weights
 }
 
-fn maglev_slots(value: &str) -> Result<u32, Objection> {
+fn parse_maglev_slots(value: &str) -> Result<u32, ValidationError> {
     match value.trim().parse() {
-        Ok(slots) => rules::maglev_slots(slots),
-        Err(_) => Err(Objection::new(
+        Ok(slots) => rules::validate_maglev_slots(slots),
+        Err(_) => Err(ValidationError::new(
             format!("`{value}` is not a number of slots"),
-            rules::maglev_sizes(),
+            rules::maglev_sizes_hint(),
         )),
     }
 }
 
-/// Reads `10.244.1.2=3,pod-name=0`.
-fn read_weights(text: &str) -> Result<Weights, Objection> {
+/// Parses a list of endpoint weights such as `10.244.1.2=3,pod-name=0`.
+fn parse_weights(text: &str) -> Result<Weights, ValidationError> {
     let mut weights = Weights::default();
     let items = text.split(',').map(str::trim);
     for item in items.filter(|item| !item.is_empty()) {
         let Some((key, weight)) = item.split_once('=') else {
-            return Err(Objection::new(
+            return Err(ValidationError::new(
                 format!("`{item}` is not ENDPOINT=WEIGHT"),
                 "write it as 10.244.1.2=3,pod-name=0",
             ));
         };
-        let (key, weight) = (key.trim(), rules::weight(weight)?);
-        let former = match key.parse::<IpAddr>() {
+        let (key, weight) = (key.trim(), rules::parse_weight(weight)?);
+        let previous = match key.parse::<IpAddr>() {
             Ok(address) => weights.by_address.insert(address, weight),
             Err(_) => weights.by_name.insert(key.to_owned(), weight),
         };
-        if former.is_some() || key.is_empty() {
-            return Err(Objection::new(
+        if previous.is_some() || key.is_empty() {
+            return Err(ValidationError::new(
                 format!("`{key}` has no weight, or more than one"),
                 "name each endpoint once",
             ));
@@ -167,21 +174,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn weights_go_by_address_then_by_name() {
-        let weights = read_weights(" 10.244.1.2=3, pod-b=0,").expect("valid");
-        let of = |ip: [u8; 4], name| weights.of(IpAddr::from(ip), name);
-        assert_eq!(of([10, 244, 1, 2], Some("pod-b")), 3);
-        assert_eq!(of([10, 244, 1, 3], Some("pod-b")), 0);
-        assert_eq!(of([10, 244, 1, 3], Some("pod-c")), 1);
-        assert_eq!(of([10, 244, 1, 3], None), 1);
+    fn a_weight_for_an_ip_takes_precedence_over_a_weight_for_a_pod_name() {
+        let weights = parse_weights(" 10.244.1.2=3, pod-b=0,").expect("valid");
+        let weight = |ip: [u8; 4], name| weights.weight_for(IpAddr::from(ip), name);
+        assert_eq!(weight([10, 244, 1, 2], Some("pod-b")), 3);
+        assert_eq!(weight([10, 244, 1, 3], Some("pod-b")), 0);
+        assert_eq!(weight([10, 244, 1, 3], Some("pod-c")), 1);
+        assert_eq!(weight([10, 244, 1, 3], None), 1);
         let endpoints = [(IpAddr::from([10, 244, 1, 2]), Some("pod-a".to_owned()))];
-        assert_eq!(weights.unused(&endpoints), ["pod-b"]);
+        assert_eq!(weights.unmatched_keys(&endpoints), ["pod-b"]);
     }
 
     #[test]
-    fn weights_that_cannot_be_are_refused() {
+    fn malformed_duplicate_and_out_of_range_weights_are_rejected() {
         for text in ["a", "a=", "a=-1", "a=1001", "a=1,a=2", "=3", "a=1.5"] {
-            assert!(read_weights(text).is_err(), "{text}");
+            assert!(parse_weights(text).is_err(), "{text}");
         }
     }
 }

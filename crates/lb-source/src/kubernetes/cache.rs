@@ -1,59 +1,64 @@
-//! What Services came to the last time that the objects were looked at.
+//! Caches the translation of each Service.
 //!
-//! A Service depends on its own objects and on whether there are pools, so what it came to
-//! is good for as long as those are the same ones: the very same, by their place in memory.
+//! A Service's translation depends only on its own objects and on whether pools exist. A cache
+//! entry is therefore valid as long as those inputs are unchanged. Objects are compared by pointer.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use lb_model::ServiceName;
 
 use super::{
-    Key, Objects,
-    input::{Found, Input},
+    ObjectKey, Objects,
+    input::{ServiceInputs, TranslatedService},
 };
 use crate::{
-    Findings, Loaded,
-    gateway::plan::{Backend, Plan},
+    Diagnostics, LoadedSource,
+    gateway::plan::{Backend, GatewayPlan},
 };
 
-/// What each Service came to, and what all of them did.
+/// The results of the previous translation, for each Service and as a whole.
 #[derive(Debug, Default)]
-pub struct Known {
-    pub(super) entries: BTreeMap<Key, Entry>,
-    /// The last translation, which was valid: of what it was, and what that came to.
-    pub(super) last: Option<(Objects, Loaded)>,
-    /// The decisions about Gateways and routes.
-    pub(crate) gateways: Arc<Plan>,
-    /// The listeners that are served, with the findings about their endpoints.
-    pub(super) listeners: Vec<(ServiceName, Vec<Backend>, Findings)>,
+pub struct TranslationCache {
+    pub(super) entries: BTreeMap<ObjectKey, CacheEntry>,
+    /// The input and output of the last successful translation.
+    pub(super) last_translation: Option<(Objects, LoadedSource)>,
+    /// The evaluation of all Gateways and routes from the last full translation.
+    pub(crate) gateway_plan: Arc<GatewayPlan>,
+    /// The served Gateway listeners, each with its backends and the diagnostics about their
+    /// endpoints.
+    pub(super) listeners: Vec<(ServiceName, Vec<Backend>, Diagnostics)>,
 }
 
-/// What one came to, and of what.
+/// The cached translation of one Service, with the inputs that produced it.
 #[derive(Debug)]
-pub(super) struct Entry {
-    pub(super) input: Input,
-    pub(super) found: Found,
-    /// What is to be said about it.
-    pub(super) findings: Findings,
+pub(super) struct CacheEntry {
+    pub(super) input: ServiceInputs,
+    pub(super) translated: TranslatedService,
+    /// The problems and warnings from translating the Service.
+    pub(super) diagnostics: Diagnostics,
 }
 
-impl Known {
-    /// What `input` comes to: as it is known from `before`, or else by `work`.
-    pub(super) fn renew(
+impl TranslationCache {
+    /// Inserts and returns the entry for a Service. Reuses the entry from `old_cache` if the inputs
+    /// are unchanged, and otherwise calls `translate`.
+    pub(super) fn reuse_or_translate(
         &mut self,
-        before: &mut Self,
-        key: Key,
-        input: Input,
-        work: impl FnOnce(&Key, &Input, &mut Findings) -> Found,
-    ) -> &mut Entry {
-        let entry = before.entries.remove(&key).filter(|it| it.input == input);
+        old_cache: &mut Self,
+        key: ObjectKey,
+        input: ServiceInputs,
+        translate: impl FnOnce(&ObjectKey, &ServiceInputs, &mut Diagnostics) -> TranslatedService,
+    ) -> &mut CacheEntry {
+        let entry = old_cache
+            .entries
+            .remove(&key)
+            .filter(|old| old.input == input);
         let entry = entry.unwrap_or_else(|| {
-            let mut findings = Findings::default();
-            let found = work(&key, &input, &mut findings);
-            Entry {
+            let mut diagnostics = Diagnostics::default();
+            let translated = translate(&key, &input, &mut diagnostics);
+            CacheEntry {
                 input,
-                found,
-                findings,
+                translated,
+                diagnostics,
             }
         });
         self.entries.entry(key).insert_entry(entry).into_mut()

@@ -1,4 +1,4 @@
-//! EndpointSlices and Endpoints → the endpoints of one service port.
+//! Collects the endpoints of a Service port from EndpointSlices or an Endpoints object.
 
 use std::{
     collections::BTreeMap,
@@ -11,178 +11,190 @@ use lb_common::Family;
 use lb_model::Endpoint;
 
 use super::{
-    Key, Sourced,
+    ObjectKey, Sourced,
     annotations::Weights,
-    input::{Input, Port},
-    slice::{self, SERVICE_LABEL, Slice},
+    input::{ParsedPort, ServiceInputs},
+    slice::{self, CompactSlice, SERVICE_LABEL},
 };
 use crate::{
-    About, Findings,
-    rules::{self, Objection},
+    Diagnostics, ObjectReporter,
+    rules::{self, ValidationError},
 };
 
-/// Finds what stands behind a Service.
-pub(super) struct Index<'a> {
-    slices: BTreeMap<&'a Key, Vec<&'a Arc<Sourced<Slice>>>>,
-    legacy: BTreeMap<Key, &'a Arc<Sourced<Endpoints>>>,
+/// An index from each Service to its EndpointSlices and its Endpoints object.
+pub(super) struct EndpointIndex<'a> {
+    slices: BTreeMap<&'a ObjectKey, Vec<&'a Arc<Sourced<CompactSlice>>>>,
+    legacy_endpoints: BTreeMap<ObjectKey, &'a Arc<Sourced<Endpoints>>>,
 }
 
-impl<'a> Index<'a> {
+impl<'a> EndpointIndex<'a> {
     pub(super) fn new(
-        slices: BTreeMap<Key, &'a Arc<Sourced<Slice>>>,
-        legacy: BTreeMap<Key, &'a Arc<Sourced<Endpoints>>>,
-        services: &BTreeMap<Key, &Arc<Sourced<Service>>>,
-        findings: &mut Findings,
+        slices: BTreeMap<ObjectKey, &'a Arc<Sourced<CompactSlice>>>,
+        legacy: BTreeMap<ObjectKey, &'a Arc<Sourced<Endpoints>>>,
+        services: &BTreeMap<ObjectKey, &Arc<Sourced<Service>>>,
+        diagnostics: &mut Diagnostics,
     ) -> Self {
-        let mut by_service: BTreeMap<&Key, Vec<_>> = BTreeMap::new();
+        let mut by_service: BTreeMap<&ObjectKey, Vec<_>> = BTreeMap::new();
         for (key, slice) in slices {
-            let mut note = |what| {
+            let mut warn = |message| {
                 let object = format!("EndpointSlice {key}");
-                findings.note(&slice.origin, &object, what);
+                diagnostics.warn(&slice.origin, &object, message);
             };
             let Some(service) = &slice.object.service else {
-                note(format!("ignored: it has no label {SERVICE_LABEL}"));
+                warn(format!("ignored: it has no label {SERVICE_LABEL}"));
                 continue;
             };
             if !services.contains_key(service) {
-                note(format!("ignored: there is no Service {service}"));
+                warn(format!("ignored: there is no Service {service}"));
             }
             by_service.entry(service).or_default().push(slice);
         }
         for (key, endpoints) in &legacy {
-            let what = if by_service.contains_key(key) {
+            let message = if by_service.contains_key(key) {
                 "ignored: the same Service also has EndpointSlices"
             } else if services.contains_key(key) {
                 continue;
             } else {
                 "ignored: there is no Service of that name"
             };
-            findings.note(&endpoints.origin, &format!("Endpoints {key}"), what);
+            diagnostics.warn(&endpoints.origin, &format!("Endpoints {key}"), message);
         }
         Self {
             slices: by_service,
-            legacy,
+            legacy_endpoints: legacy,
         }
     }
 
-    /// What a Service depends on; `pooled` says that addresses come from pools.
-    pub(super) fn input(&self, key: &Key, service: &Arc<Sourced<Service>>, pooled: bool) -> Input {
+    /// Returns all inputs for translating one Service. `pools_only` is true if addresses are
+    /// allocated from pools.
+    pub(super) fn inputs_for(
+        &self,
+        key: &ObjectKey,
+        service: &Arc<Sourced<Service>>,
+        pools_only: bool,
+    ) -> ServiceInputs {
         let slices = self.slices.get(key);
-        let legacy = self.legacy.get(key).filter(|_| slices.is_none());
-        Input {
+        let legacy = self.legacy_endpoints.get(key).filter(|_| slices.is_none());
+        ServiceInputs {
             service: Arc::clone(service),
             slices: slices
                 .into_iter()
                 .flatten()
-                .map(|&it| Arc::clone(it))
+                .map(|&slice| Arc::clone(slice))
                 .collect(),
-            legacy: legacy.map(|&it| Arc::clone(it)),
-            pooled,
+            legacy_endpoints: legacy.map(|&endpoints| Arc::clone(endpoints)),
+            pools_only,
         }
     }
 }
 
-impl Input {
-    /// The endpoints of one port of the Service.
-    pub(super) fn endpoints(
+impl ServiceInputs {
+    /// Collects the endpoints of one Service port, and warns about port names and weights that
+    /// match no endpoint.
+    pub(super) fn collect_endpoints(
         &self,
-        key: &Key,
-        port: &Port,
+        key: &ObjectKey,
+        port: &ParsedPort,
         weights: &Weights,
-        about: &mut About<'_>,
+        reporter: &mut ObjectReporter<'_>,
     ) -> BTreeMap<SocketAddr, Endpoint> {
-        let mut pool = Pool {
+        let mut collector = EndpointCollector {
             port,
             weights,
             endpoints: BTreeMap::new(),
-            seen: Vec::new(),
-            offered: false,
-            empty: true,
+            seen_endpoints: Vec::new(),
+            has_matching_port: false,
+            all_slices_empty: true,
         };
         for slice in &self.slices {
             let object = format!("EndpointSlice {}", slice.object.key);
-            let mut about = about.findings.about(&slice.origin, &object);
-            pool.add(&slice.object, &mut about);
+            let mut reporter = reporter.diagnostics.reporter_for(&slice.origin, &object);
+            collector.add_slice(&slice.object, &mut reporter);
         }
-        if let Some(endpoints) = &self.legacy {
+        if let Some(endpoints) = &self.legacy_endpoints {
             let object = format!("Endpoints {key}");
-            let mut about = about.findings.about(&endpoints.origin, &object);
-            for slice in Slice::of_subsets(key, &endpoints.object) {
-                pool.add(&slice, &mut about);
+            let mut reporter = reporter
+                .diagnostics
+                .reporter_for(&endpoints.origin, &object);
+            for slice in CompactSlice::from_endpoints(key, &endpoints.object) {
+                collector.add_slice(&slice, &mut reporter);
             }
         }
-        if !pool.offered && !pool.empty {
-            about.note(format!(
+        if !collector.has_matching_port && !collector.all_slices_empty {
+            reporter.warn(format!(
                 "no endpoint has a port named `{}` ({}), so port {} has no backend",
                 port.name, port.protocol, port.number
             ));
         }
-        for unused in weights.unused(&pool.seen) {
-            let what = format!(
+        for unused in weights.unmatched_keys(&collector.seen_endpoints) {
+            let message = format!(
                 "naru.dev/weights: `{unused}` is not an endpoint of this Service \
                                 now"
             );
-            about.note(what);
+            reporter.warn(message);
         }
-        pool.endpoints
+        collector.endpoints
     }
 }
 
-/// Gathers the endpoints of one port.
-struct Pool<'a> {
-    port: &'a Port,
+/// Collects the endpoints of one Service port from several EndpointSlices.
+struct EndpointCollector<'a> {
+    port: &'a ParsedPort,
     weights: &'a Weights,
     endpoints: BTreeMap<SocketAddr, Endpoint>,
-    /// Address and name of every endpoint that was looked at.
-    seen: Vec<(IpAddr, Option<String>)>,
-    /// Whether any object offers the port.
-    offered: bool,
-    /// Whether no object lists any endpoint.
-    empty: bool,
+    /// The IP and pod name of every endpoint encountered, including those that are not ready.
+    seen_endpoints: Vec<(IpAddr, Option<String>)>,
+    /// Whether any slice has a port that matches the Service port.
+    has_matching_port: bool,
+    /// Whether all slices added so far have no endpoints.
+    all_slices_empty: bool,
 }
 
-impl Pool<'_> {
-    /// Several slices may list an endpoint while it moves from one to another.
-    fn add(&mut self, slice: &Slice, about: &mut About<'_>) {
-        self.empty &= slice.endpoints.is_empty();
+impl EndpointCollector<'_> {
+    /// Adds the endpoints of one slice. An endpoint may be in several slices while it moves between
+    /// them.
+    fn add_slice(&mut self, slice: &CompactSlice, reporter: &mut ObjectReporter<'_>) {
+        self.all_slices_empty &= slice.endpoints.is_empty();
         let family = match &*slice.address_type {
             "IPv4" => Some(Family::V4),
             "IPv6" => Some(Family::V6),
-            // Hand-written slices forget it; the addresses tell.
+            // Hand-written slices often omit `addressType`. Each address then determines its own
+            // family.
             "" => None,
-            // As kube-proxy does: nothing is forwarded to a name.
+            // kube-proxy also ignores FQDN endpoints.
             "FQDN" => {
-                return about
-                    .note("ignored: its endpoints are names, and Naru serves only addresses");
+                return reporter
+                    .warn("ignored: its endpoints are names, and Naru serves only addresses");
             }
             other => {
-                let what = format!("addressType `{other}` cannot be balanced");
-                return about.problem(what, "use addressType IPv4 or IPv6");
+                let message = format!("addressType `{other}` cannot be balanced");
+                return reporter.add_problem(message, "use addressType IPv4 or IPv6");
             }
         };
         for port in &slice.ports {
-            let Some(number) = about.read(self.matching(port)).flatten() else {
+            let Some(number) = reporter.ok_or_report(self.match_port(port)).flatten() else {
                 continue;
             };
-            self.offered = true;
+            self.has_matching_port = true;
             for endpoint in &slice.endpoints {
                 let Some(address) = &endpoint.address else {
-                    let what = "an endpoint has no address";
-                    about.problem(what, "give it one, or remove it");
+                    let message = "an endpoint has no address";
+                    reporter.add_problem(message, "give it one, or remove it");
                     continue;
                 };
-                if endpoint.has_others {
-                    // As kube-proxy does; the meaning of further ones is undefined.
-                    about.note(format!(
+                if endpoint.has_extra_addresses {
+                    // kube-proxy also uses only the first address. The API defines no meaning for
+                    // the others.
+                    reporter.warn(format!(
                         "Naru uses only {address} of an endpoint's addresses"
                     ));
                 }
-                let Some(ip) = about.read(rules::endpoint(address)) else {
+                let Some(ip) = reporter.ok_or_report(rules::parse_endpoint_ip(address)) else {
                     continue;
                 };
                 match family.filter(|family| *family != Family::of(ip)) {
-                    None => self.take(SocketAddr::new(ip, number), endpoint),
-                    Some(family) => about.problem(
+                    None => self.add_endpoint(SocketAddr::new(ip, number), endpoint),
+                    Some(family) => reporter.add_problem(
                         format!("endpoint {ip} is not of addressType {family}"),
                         "put the endpoints of each family into a slice of their own",
                     ),
@@ -191,36 +203,38 @@ impl Pool<'_> {
         }
     }
 
-    /// The port that endpoints listen on, if an object's port is the one looked for.
-    fn matching(&self, port: &slice::Port) -> Result<Option<u16>, Objection> {
+    /// Returns the port number that the endpoints listen on, if `port` matches the Service port by
+    /// name and protocol.
+    fn match_port(&self, port: &slice::SlicePort) -> Result<Option<u16>, ValidationError> {
         let is_named = port.name.as_deref().unwrap_or_default() == self.port.name;
-        if !is_named || rules::protocol(port.protocol.as_deref())? != self.port.protocol {
+        if !is_named || rules::parse_protocol(port.protocol.as_deref())? != self.port.protocol {
             return Ok(None);
         }
         match port.number {
-            Some(number) => rules::port(number).map(Some),
-            None => Ok(Some(self.port.target.unwrap_or(self.port.number))),
+            Some(number) => rules::validate_port(number).map(Some),
+            None => Ok(Some(self.port.target_port.unwrap_or(self.port.number))),
         }
     }
 
-    fn take(&mut self, at: SocketAddr, found: &slice::Endpoint) {
-        let name = found.name.as_deref();
-        self.seen.push((at.ip(), name.map(str::to_owned)));
-        let Some(condition) = found.condition else {
+    fn add_endpoint(&mut self, addr: SocketAddr, listed: &slice::SliceEndpoint) {
+        let name = listed.pod_name.as_deref();
+        self.seen_endpoints
+            .push((addr.ip(), name.map(str::to_owned)));
+        let Some(condition) = listed.condition else {
             return;
         };
-        // Of two mentions the one that lets it take new flows counts.
-        let before = self.endpoints.get(&at);
+        // If an endpoint is listed twice, prefer the entry that allows new flows.
+        let before = self.endpoints.get(&addr);
         if before.is_none_or(|before| condition < before.condition) {
-            let node = found.node.as_deref().filter(|node| !node.is_empty());
+            let node = listed.node.as_deref().filter(|node| !node.is_empty());
             let endpoint = Endpoint {
-                weight: self.weights.of(at.ip(), name),
+                weight: self.weights.weight_for(addr.ip(), name),
                 condition,
                 node: node.map(str::to_owned),
                 name: name.map(str::to_owned),
-                hints: found.hints.clone(),
+                hints: listed.hints.clone(),
             };
-            self.endpoints.insert(at, endpoint);
+            self.endpoints.insert(addr, endpoint);
         }
     }
 }

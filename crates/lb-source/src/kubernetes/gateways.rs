@@ -1,51 +1,53 @@
-//! A Gateway → a balancer, and a service for each of its listeners.
+//! Translates each Gateway into an address request and one service per listener.
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
 use k8s_openapi::api::core::v1::{Service, ServiceSpec};
 use lb_common::Family;
-use lb_model::{Balancer, BalancerName, Desired, Endpoint, ServiceName};
+use lb_model::{AddressRequest, DesiredState, Endpoint, LoadBalancerName, ServiceName};
 use num_integer::Integer;
 
 use super::{
-    Key, address_request, annotations,
-    cache::{Entry, Known},
+    ObjectKey, address_request, annotations,
+    cache::{CacheEntry, TranslationCache},
     policies,
-    service::read_port,
+    service::parse_port,
 };
 use crate::{
-    Findings,
-    gateway::plan::{Backend, Check, Gateway, Plan, fault},
+    Diagnostics,
+    gateway::plan::{Backend, ConditionResult, Gateway, GatewayPlan, fail_condition},
     health,
-    metallb::Lan,
+    metallb::MetalLbConfig,
 };
 
-/// The highest weight that an endpoint gets. No slot table is finer.
-const HEAVIEST: u128 = 1_000_000;
-/// Limits the common denominator of weights, so that nothing overflows. Shares are rounded then.
-const FINEST: u128 = 1 << 48;
+/// Maximum computed weight of an endpoint. No slot table can represent finer ratios.
+const MAX_SCALED_WEIGHT: u128 = 1_000_000;
+/// Upper bound on the common denominator of weights, to prevent overflow. Shares are rounded if it
+/// is reached.
+const MAX_DENOMINATOR: u128 = 1 << 48;
 
 type Endpoints = BTreeMap<SocketAddr, Endpoint>;
-type Served = (
-    Vec<(BalancerName, Arc<Balancer>)>,
+type TranslatedGateways = (
+    Vec<(LoadBalancerName, Arc<AddressRequest>)>,
     Vec<(ServiceName, Arc<lb_model::Service>)>,
 );
 
-impl Known {
-    /// Translates the accepted Gateways, and remembers the plan. All Services must be known.
-    pub(super) fn serve(
+impl TranslationCache {
+    /// Translates the accepted Gateways and caches the plan. All Services must already be in the
+    /// cache.
+    pub(super) fn translate_gateways(
         &mut self,
-        mut plan: Plan,
-        lan: &Lan,
-        pooled: bool,
-        findings: &mut Findings,
-    ) -> Served {
-        let (mut balancers, mut services) = Served::default();
+        mut plan: GatewayPlan,
+        metallb_config: &MetalLbConfig,
+        pools_only: bool,
+        diagnostics: &mut Diagnostics,
+    ) -> TranslatedGateways {
+        let (mut balancers, mut services) = TranslatedGateways::default();
         for gateway in &mut plan.gateways {
-            let (mut balancer, every) = settings(gateway);
-            if gateway.accepted.is_ok() && !pooled {
-                let what = "a Gateway gets its address from a pool; define an IPAddressPool";
-                gateway.accepted = fault("Pending", what);
+            let (mut balancer, template) = parse_gateway_settings(gateway);
+            if gateway.accepted.is_ok() && !pools_only {
+                let message = "a Gateway gets its address from a pool; define an IPAddressPool";
+                gateway.accepted = fail_condition("Pending", message);
             }
             if gateway.accepted.is_err() {
                 continue;
@@ -54,47 +56,59 @@ impl Known {
                 let Ok((port, protocol)) = listener.accepted else {
                     continue;
                 };
-                let name = ServiceName(format!("{}:{}", gateway.balancer(), listener.name));
-                let (mut service, mut found) = (every.clone(), Findings::default());
-                if let Some(Err(why)) = every
+                let name = ServiceName(format!("{}:{}", gateway.balancer_name(), listener.name));
+                let (mut service, mut endpoint_diagnostics) =
+                    (template.clone(), Diagnostics::default());
+                if let Some(Err(error)) = template
                     .health_check
                     .as_ref()
-                    .map(|it| health::fits(it, protocol))
+                    .map(|check| health::validate_protocol(check, protocol))
                 {
-                    let what = format!(
-                        "listener {} ignores naru.dev/health-check: {why}",
+                    let message = format!(
+                        "listener {} ignores naru.dev/health-check: {error}",
                         listener.name
                     );
-                    gateway.annotated = gateway.annotated.clone().and(fault("Invalid", what));
+                    gateway.annotations_valid = gateway
+                        .annotations_valid
+                        .clone()
+                        .and(fail_condition("Invalid", message));
                     service.health_check = None;
                 }
-                service.endpoints = endpoints(&listener.backends, &self.entries, &mut found);
-                findings.add(&found);
-                self.listeners
-                    .push((name.clone(), listener.backends.clone(), found));
+                service.endpoints = listener_endpoints(
+                    &listener.backends,
+                    &self.entries,
+                    &mut endpoint_diagnostics,
+                );
+                diagnostics.extend_from(&endpoint_diagnostics);
+                self.listeners.push((
+                    name.clone(),
+                    listener.backends.clone(),
+                    endpoint_diagnostics,
+                ));
                 balancer.ports.insert(name.clone(), (port, protocol));
                 services.push((name, Arc::new(service)));
             }
-            balancer.namespace_labels = lan.namespace_labels(&balancer.namespace);
-            balancers.push((gateway.balancer(), Arc::new(balancer)));
+            balancer.namespace_labels = metallb_config.namespace_labels(&balancer.namespace);
+            balancers.push((gateway.balancer_name(), Arc::new(balancer)));
         }
-        plan.report(findings);
-        self.gateways = Arc::new(plan);
+        plan.report_failures(diagnostics);
+        self.gateway_plan = Arc::new(plan);
         (balancers, services)
     }
 
-    /// Updates the listeners of Services whose slices changed; `None` if more than endpoints differs.
-    pub(super) fn serve_again(
+    /// Updates the endpoints of listeners whose backend Services changed. Returns `None` if a full
+    /// translation is required.
+    pub(super) fn update_listener_endpoints(
         &self,
-        changed: impl Fn(&Key) -> bool,
-        desired: &mut Desired,
+        changed: impl Fn(&ObjectKey) -> bool,
+        desired: &mut DesiredState,
     ) -> Option<()> {
         for (name, backends, before) in &self.listeners {
-            if backends.iter().any(|it| changed(&it.service)) {
-                let mut found = Findings::default();
+            if backends.iter().any(|backend| changed(&backend.service)) {
+                let mut diagnostics = Diagnostics::default();
                 desired.services.get_mut(name)?.endpoints =
-                    endpoints(backends, &self.entries, &mut found);
-                if found != *before {
+                    listener_endpoints(backends, &self.entries, &mut diagnostics);
+                if diagnostics != *before {
                     return None;
                 }
             }
@@ -103,118 +117,142 @@ impl Known {
     }
 }
 
-/// Reads a Gateway's annotations like those of a Service, and records their faults in it.
-fn settings(gateway: &mut Gateway) -> (Balancer, lb_model::Service) {
-    let mut like = Service::default();
-    like.metadata.namespace = Some(gateway.subject.key.namespace.clone());
-    like.metadata.labels = Some(gateway.labels.clone());
-    like.metadata.annotations = Some(gateway.annotations.clone());
+/// Parses a Gateway's annotations as if it were a Service, and records errors in its conditions.
+/// Returns the address request and the settings shared by all listeners.
+fn parse_gateway_settings(gateway: &mut Gateway) -> (AddressRequest, lb_model::Service) {
+    let mut as_service = Service::default();
+    as_service.metadata.namespace = Some(gateway.object.key.namespace.clone());
+    as_service.metadata.labels = Some(gateway.labels.clone());
+    as_service.metadata.annotations = Some(gateway.annotations.clone());
     let spec = ServiceSpec {
         type_: Some("LoadBalancer".to_owned()),
         ..ServiceSpec::default()
     };
-    let mut every = lb_model::Service::default();
-    let (mut minor, mut fatal) = (Findings::default(), Findings::default());
+    let mut template = lb_model::Service::default();
+    let (mut minor, mut fatal) = (Diagnostics::default(), Diagnostics::default());
 
-    let about = &mut minor.about(&gateway.subject.origin, "");
-    if annotations::read(Some(&gateway.annotations), &mut every, about) != Default::default() {
-        about.problem(
+    let reporter = &mut minor.reporter_for(&gateway.object.origin, "");
+    if annotations::apply_annotations(Some(&gateway.annotations), &mut template, reporter)
+        != Default::default()
+    {
+        reporter.add_problem(
             "naru.dev/weights has no effect on a Gateway",
             "set it on the backend's Service",
         );
     }
-    // To ignore these would admit all clients, or take an address that was not meant.
-    let about = &mut fatal.about(&gateway.subject.origin, "");
-    policies::read(&like, &spec, &mut every, about);
-    let mut wish = address_request::wish(&like, &spec, true, about);
+    // Errors below are fatal: ignoring them would admit all clients or allocate an unintended
+    // address.
+    let reporter = &mut fatal.reporter_for(&gateway.object.origin, "");
+    policies::apply_policies(&as_service, &spec, &mut template, reporter);
+    let mut request = address_request::parse_request(&as_service, &spec, true, reporter);
     if !gateway.addresses.is_empty() {
-        if !wish.requested.is_empty() {
-            let what = "both spec.addresses and the annotation loadBalancerIPs request an address";
-            about.problem(what, "keep one of them");
+        if !request.requested_addresses.is_empty() {
+            let message =
+                "both spec.addresses and the annotation loadBalancerIPs request an address";
+            reporter.add_problem(message, "keep one of them");
         }
-        wish.requested = gateway.addresses.iter().flatten().copied().collect();
+        request.requested_addresses = gateway.addresses.iter().flatten().copied().collect();
     }
     let declared = match gateway.addresses.len() > 1 && gateway.addresses.contains(&None) {
         true => [Family::V4, Family::V6].into(),
         false => [].into(),
     };
-    wish.families = address_request::families(&declared, &spec, &wish);
-    wish.given = gateway.given();
+    request.families = address_request::required_families(&declared, &spec, &request);
+    request.status_addresses = gateway.status_addresses();
 
     gateway.accepted = gateway
         .accepted
         .clone()
-        .and(check("InvalidParameters", &fatal));
-    gateway.annotated = check("Invalid", &fatal).and(check("Invalid", &minor));
-    (wish, every)
+        .and(condition_from_diagnostics("InvalidParameters", &fatal));
+    gateway.annotations_valid = condition_from_diagnostics("Invalid", &fatal)
+        .and(condition_from_diagnostics("Invalid", &minor));
+    (request, template)
 }
 
-fn check(reason: &'static str, findings: &Findings) -> Check {
-    let first = findings.problems.first();
-    first.map_or(Ok(()), |it| {
-        fault(reason, format!("{}; {}", it.what, it.remedy))
+fn condition_from_diagnostics(reason: &'static str, diagnostics: &Diagnostics) -> ConditionResult {
+    let first = diagnostics.problems.first();
+    first.map_or(Ok(()), |problem| {
+        fail_condition(reason, format!("{}; {}", problem.message, problem.remedy))
     })
 }
 
-/// The endpoints of all backends of a listener.
-fn endpoints(
+/// Returns the weighted endpoints of all backends of a listener.
+fn listener_endpoints(
     backends: &[Backend],
-    services: &BTreeMap<Key, Entry>,
-    findings: &mut Findings,
+    services: &BTreeMap<ObjectKey, CacheEntry>,
+    diagnostics: &mut Diagnostics,
 ) -> Endpoints {
-    let found = backends.iter().filter_map(|backend| {
+    let per_backend = backends.iter().filter_map(|backend| {
         let input = &services.get(&backend.service)?.input;
         let (service, label) = (
             &input.service.object,
             format!("Service {}", backend.service),
         );
-        let about = &mut findings.about(&input.service.origin, &label);
-        let port = service.spec.as_ref()?.ports.as_ref()?.get(backend.port)?;
-        let port = about.read(read_port(port))?;
+        let reporter = &mut diagnostics.reporter_for(&input.service.origin, &label);
+        let port = service
+            .spec
+            .as_ref()?
+            .ports
+            .as_ref()?
+            .get(backend.port_index)?;
+        let port = reporter.ok_or_report(parse_port(port))?;
         let annotations = service.metadata.annotations.as_ref();
-        let weights = annotations::read(annotations, &mut lb_model::Service::default(), about);
+        let weights = annotations::apply_annotations(
+            annotations,
+            &mut lb_model::Service::default(),
+            reporter,
+        );
         Some((
             backend.weight,
-            input.endpoints(&backend.service, &port, &weights, about),
+            input.collect_endpoints(&backend.service, &port, &weights, reporter),
         ))
     });
-    weighted(found.collect())
+    distribute_weights(per_backend.collect())
 }
 
-/// Divides each backend's weight among its endpoints, so that their number does not affect its share.
-fn weighted(backends: Vec<(u32, Endpoints)>) -> Endpoints {
-    // A slot table has endpoints of one family and one condition.
-    let group = |n: usize, at: &SocketAddr, it: &Endpoint| (n, at.is_ipv4(), it.condition);
+/// Divides each backend's weight among its endpoints, so that the number of endpoints does not
+/// affect the backend's share.
+fn distribute_weights(backends: Vec<(u32, Endpoints)>) -> Endpoints {
+    // A slot table holds endpoints of only one IP family and one condition, so sum each group
+    // separately.
+    let group =
+        |n: usize, addr: &SocketAddr, endpoint: &Endpoint| (n, addr.is_ipv4(), endpoint.condition);
     let mut sums: BTreeMap<_, u128> = BTreeMap::new();
     for (n, (_, endpoints)) in backends.iter().enumerate() {
-        for (at, it) in endpoints {
-            *sums.entry(group(n, at, it)).or_default() += u128::from(it.weight);
+        for (addr, endpoint) in endpoints {
+            *sums.entry(group(n, addr, endpoint)).or_default() += u128::from(endpoint.weight);
         }
     }
     // Exact ratios keep round-robin tables short.
-    let denominator = sums
-        .values()
-        .fold(1, |all, &it| it.max(1).lcm(&all).min(FINEST));
+    let denominator = sums.values().fold(1, |multiple, &sum| {
+        sum.max(1).lcm(&multiple).min(MAX_DENOMINATOR)
+    });
     let mut shares: BTreeMap<SocketAddr, (u128, Endpoint)> = BTreeMap::new();
     for (n, (weight, endpoints)) in backends.into_iter().enumerate() {
-        for (at, it) in endpoints {
-            let sum = sums[&group(n, &at, &it)].max(1);
-            let share = u128::from(weight) * u128::from(it.weight) * denominator / sum;
-            shares.entry(at).or_insert((0, it)).0 += share;
+        for (addr, endpoint) in endpoints {
+            let sum = sums[&group(n, &addr, &endpoint)].max(1);
+            let share = u128::from(weight) * u128::from(endpoint.weight) * denominator / sum;
+            shares.entry(addr).or_insert((0, endpoint)).0 += share;
         }
     }
-    let all = || shares.values().map(|it| it.0);
-    let coarse = all().max().unwrap_or(0).div_ceil(HEAVIEST);
-    let unit = all().fold(0, |all, it| it.gcd(&all)).max(coarse).max(1);
-    let endpoints = shares.into_iter().map(|(at, (share, it))| {
+    let share_values = || shares.values().map(|entry| entry.0);
+    let min_unit = share_values()
+        .max()
+        .unwrap_or(0)
+        .div_ceil(MAX_SCALED_WEIGHT);
+    let unit = share_values()
+        .fold(0, |divisor, share| share.gcd(&divisor))
+        .max(min_unit)
+        .max(1);
+    let endpoints = shares.into_iter().map(|(addr, (share, endpoint))| {
         let weight = share.div_ceil(unit) as u32;
         // Topology hints would override the weights.
         (
-            at,
+            addr,
             Endpoint {
                 weight,
                 hints: None,
-                ..it
+                ..endpoint
             },
         )
     });

@@ -1,62 +1,70 @@
-//! Translating again where nothing but the contents of EndpointSlices is another.
+//! Incremental translation for the case that only the contents of EndpointSlices have changed.
 //!
-//! That is what happens all day in a cluster. It concerns the Services of these slices, and of those
-//! the endpoints; all else is as it was. Where anything more could be another, all is translated.
+//! This is by far the most frequent change in a cluster. It affects only the endpoints of the
+//! Services that own the slices. Any change that could affect more requires a full translation.
 
 use std::{
     collections::{BTreeMap, HashSet},
     sync::Arc,
 };
 
-use super::{Key, Known, Objects, Slice, Sourced, Terms, input::Input, service};
-use crate::{Findings, Loaded};
+use super::{
+    CompactSlice, ObjectKey, Objects, Sourced, TranslateOptions, TranslationCache,
+    input::ServiceInputs, service,
+};
+use crate::{Diagnostics, LoadedSource};
 
-impl Known {
-    /// What `objects` come to, in the time that the Services take whose slices have changed; none
-    /// where all have to be looked at.
-    pub(crate) fn again(&mut self, objects: &Objects, terms: &Terms) -> Option<Loaded> {
-        let (before, mut loaded) = self.last.take()?;
-        let (former, changed) = before.other_slices(objects)?;
-        let gone: HashSet<_> = former.iter().map(Arc::as_ptr).collect();
-        let mut concerned: BTreeMap<&Key, Vec<_>> = BTreeMap::new();
-        for service in services(former) {
-            concerned.entry(service?).or_default();
+impl TranslationCache {
+    /// Retranslates only the Services whose EndpointSlices have changed. Returns `None` if a full
+    /// translation is required.
+    pub(crate) fn translate_incrementally(
+        &mut self,
+        objects: &Objects,
+        options: &TranslateOptions,
+    ) -> Option<LoadedSource> {
+        let (before, mut loaded) = self.last_translation.take()?;
+        let (previous, changed) = before.changed_slices(objects)?;
+        let replaced: HashSet<_> = previous.iter().map(Arc::as_ptr).collect();
+        let mut affected: BTreeMap<&ObjectKey, Vec<_>> = BTreeMap::new();
+        for service in owning_services(previous) {
+            affected.entry(service?).or_default();
         }
-        for (service, slice) in services(changed).zip(changed) {
-            concerned.entry(service?).or_default().push(slice);
+        for (service, slice) in owning_services(changed).zip(changed) {
+            affected.entry(service?).or_default().push(slice);
         }
-        for (&key, changed) in &concerned {
+        for (&key, changed) in &affected {
             let entry = self.entries.get_mut(key)?;
             let before = entry.input.slices.iter();
-            let kept = before.filter(|it| !gone.contains(&Arc::as_ptr(it)));
-            let mut slices: Vec<_> = kept
+            let unchanged = before.filter(|slice| !replaced.contains(&Arc::as_ptr(slice)));
+            let mut slices: Vec<_> = unchanged
                 .chain(changed.iter().copied())
                 .map(Arc::clone)
                 .collect();
-            slices.sort_by(|one, other| one.object.key.cmp(&other.object.key));
-            // Its Endpoints count where there are no slices.
-            if slices.is_empty() || entry.input.legacy.is_some() {
+            slices.sort_by(|left, right| left.object.key.cmp(&right.object.key));
+            // Without EndpointSlices the Service uses its Endpoints object, which needs a full
+            // translation.
+            if slices.is_empty() || entry.input.legacy_endpoints.is_some() {
                 return None;
             }
-            let pooled = entry.input.pooled;
-            let input = Input {
+            let pools_only = entry.input.pools_only;
+            let input = ServiceInputs {
                 service: Arc::clone(&entry.input.service),
                 slices,
-                legacy: None,
-                pooled,
+                legacy_endpoints: None,
+                pools_only,
             };
-            let terms = Terms {
-                pooled,
-                ..terms.clone()
+            let options = TranslateOptions {
+                pools_only,
+                ..options.clone()
             };
-            let mut findings = Findings::default();
-            let ports = service::ports(key, &input, &terms, &mut findings).ports;
-            let mut pairs = entry.found.ports.iter().zip(&ports);
-            let same = entry.found.ports.len() == ports.len()
-                && pairs.all(|(before, now)| {
-                    before.0 == now.0 && before.1.is_but_for_endpoints(&now.1)
+            let mut diagnostics = Diagnostics::default();
+            let ports = service::translate_service(key, &input, &options, &mut diagnostics).ports;
+            let mut pairs = entry.translated.ports.iter().zip(&ports);
+            let only_endpoints_differ = entry.translated.ports.len() == ports.len()
+                && pairs.all(|(before, after)| {
+                    before.0 == after.0 && before.1.eq_ignoring_endpoints(&after.1)
                 });
-            if !same || findings != entry.findings {
+            if !only_endpoints_differ || diagnostics != entry.diagnostics {
                 return None;
             }
             for (name, port) in &ports {
@@ -65,33 +73,36 @@ impl Known {
                     .services
                     .insert(name.clone(), Arc::clone(port));
             }
-            (entry.input, entry.found.ports) = (input, ports);
+            (entry.input, entry.translated.ports) = (input, ports);
         }
-        self.serve_again(|it| concerned.contains_key(it), &mut loaded.desired)?;
-        self.last = Some((objects.clone(), loaded.clone()));
+        self.update_listener_endpoints(|key| affected.contains_key(key), &mut loaded.desired)?;
+        self.last_translation = Some((objects.clone(), loaded.clone()));
         Some(loaded)
     }
 }
 
 impl Objects {
-    /// Whose the slices are that differ, by the same names; none where more does.
-    pub(crate) fn differing<'a>(
+    /// Returns the owning Service of each EndpointSlice that differs between the two sets. Returns
+    /// `None` if anything other than the contents of slices differs.
+    pub(crate) fn services_of_changed_slices<'a>(
         &'a self,
-        others: &'a Self,
-    ) -> Option<impl Iterator<Item = Option<&'a Key>>> {
-        let (former, changed) = self.other_slices(others)?;
-        Some(services(former).chain(services(changed)))
+        newer: &'a Self,
+    ) -> Option<impl Iterator<Item = Option<&'a ObjectKey>>> {
+        let (previous, changed) = self.changed_slices(newer)?;
+        Some(owning_services(previous).chain(owning_services(changed)))
     }
 
-    /// The slices that are others, with what lies between them, as they were and are.
-    fn other_slices<'a>(&'a self, others: &'a Self) -> Option<(&'a Slices, &'a Slices)> {
-        let (former, changed) = differing(&self.slices, &others.slices);
-        let alike = self.is_but_for_slices(others) && names(former) == names(changed);
-        alike.then_some((former, changed))
+    /// Returns the old and the new EndpointSlices from the first changed slice to the last. Returns
+    /// `None` if slices were added or removed, or other objects changed.
+    fn changed_slices<'a>(&'a self, newer: &'a Self) -> Option<(&'a Slices, &'a Slices)> {
+        let (previous, changed) = trim_common_ends(&self.slices, &newer.slices);
+        let comparable =
+            self.is_same_except_slices(newer) && sorted_keys(previous) == sorted_keys(changed);
+        comparable.then_some((previous, changed))
     }
 
-    /// Whether the others are the very same but for the slices.
-    fn is_but_for_slices(&self, others: &Self) -> bool {
+    /// Returns whether all objects other than EndpointSlices are identical, compared by pointer.
+    fn is_same_except_slices(&self, newer: &Self) -> bool {
         let Self {
             services,
             endpoints,
@@ -99,65 +110,69 @@ impl Objects {
             nodes,
             namespaces,
             pools,
-            advertisements,
-            peers,
-            routes,
+            l2_advertisements,
+            bgp_peers,
+            bgp_advertisements,
             communities,
-            profiles,
+            bfd_profiles,
             credentials,
-            legacy,
-            classes,
+            legacy_configs,
+            gateway_classes,
             gateways,
             tcp_routes,
             udp_routes,
-            grants,
+            reference_grants,
         } = self;
-        same(services, &others.services)
-            && same(endpoints, &others.endpoints)
-            && same(nodes, &others.nodes)
-            && same(namespaces, &others.namespaces)
-            && same(pools, &others.pools)
-            && same(advertisements, &others.advertisements)
-            && same(peers, &others.peers)
-            && same(routes, &others.routes)
-            && same(communities, &others.communities)
-            && same(profiles, &others.profiles)
-            && same(credentials, &others.credentials)
-            && same(legacy, &others.legacy)
-            && same(classes, &others.classes)
-            && same(gateways, &others.gateways)
-            && same(tcp_routes, &others.tcp_routes)
-            && same(udp_routes, &others.udp_routes)
-            && same(grants, &others.grants)
+        all_ptr_eq(services, &newer.services)
+            && all_ptr_eq(endpoints, &newer.endpoints)
+            && all_ptr_eq(nodes, &newer.nodes)
+            && all_ptr_eq(namespaces, &newer.namespaces)
+            && all_ptr_eq(pools, &newer.pools)
+            && all_ptr_eq(l2_advertisements, &newer.l2_advertisements)
+            && all_ptr_eq(bgp_peers, &newer.bgp_peers)
+            && all_ptr_eq(bgp_advertisements, &newer.bgp_advertisements)
+            && all_ptr_eq(communities, &newer.communities)
+            && all_ptr_eq(bfd_profiles, &newer.bfd_profiles)
+            && all_ptr_eq(credentials, &newer.credentials)
+            && all_ptr_eq(legacy_configs, &newer.legacy_configs)
+            && all_ptr_eq(gateway_classes, &newer.gateway_classes)
+            && all_ptr_eq(gateways, &newer.gateways)
+            && all_ptr_eq(tcp_routes, &newer.tcp_routes)
+            && all_ptr_eq(udp_routes, &newer.udp_routes)
+            && all_ptr_eq(reference_grants, &newer.reference_grants)
     }
 }
 
-type Slices = [Arc<Sourced<Slice>>];
+type Slices = [Arc<Sourced<CompactSlice>>];
 
-/// Whose they are.
-fn services(slices: &Slices) -> impl Iterator<Item = Option<&Key>> {
-    slices.iter().map(|it| it.object.service.as_ref())
+/// Returns the Service that owns each EndpointSlice, or `None` for a slice without the service-name
+/// label.
+fn owning_services(slices: &Slices) -> impl Iterator<Item = Option<&ObjectKey>> {
+    slices.iter().map(|slice| slice.object.service.as_ref())
 }
 
-/// Whether they are the very same, by their places in memory.
-pub(crate) fn same<T>(some: &[Arc<T>], others: &[Arc<T>]) -> bool {
-    let mut pairs = some.iter().zip(others);
-    some.len() == others.len() && pairs.all(|(one, other)| Arc::ptr_eq(one, other))
+/// Returns whether both lists hold the same `Arc` pointers in the same order.
+pub(crate) fn all_ptr_eq<T>(left: &[Arc<T>], right: &[Arc<T>]) -> bool {
+    let mut pairs = left.iter().zip(right);
+    left.len() == right.len() && pairs.all(|(a, b)| Arc::ptr_eq(a, b))
 }
 
-/// Both without what they begin with and end with alike.
-fn differing<'a, T>(some: &'a [Arc<T>], others: &'a [Arc<T>]) -> (&'a [Arc<T>], &'a [Arc<T>]) {
-    let alike = |(one, other): &(&Arc<T>, &Arc<T>)| Arc::ptr_eq(one, other);
-    let first = some.iter().zip(others).take_while(alike).count();
-    let (some, others) = (&some[first..], &others[first..]);
-    let pairs = some.iter().rev().zip(others.iter().rev());
-    let last = pairs.take_while(alike).count();
-    (&some[..some.len() - last], &others[..others.len() - last])
+/// Removes the common prefix and suffix from both lists, comparing by pointer.
+fn trim_common_ends<'a, T>(
+    left: &'a [Arc<T>],
+    right: &'a [Arc<T>],
+) -> (&'a [Arc<T>], &'a [Arc<T>]) {
+    let is_same = |(a, b): &(&Arc<T>, &Arc<T>)| Arc::ptr_eq(a, b);
+    let prefix = left.iter().zip(right).take_while(is_same).count();
+    let (left, right) = (&left[prefix..], &right[prefix..]);
+    let pairs = left.iter().rev().zip(right.iter().rev());
+    let suffix = pairs.take_while(is_same).count();
+    (&left[..left.len() - suffix], &right[..right.len() - suffix])
 }
 
-/// The names of slices, in order.
-fn names(slices: &Slices) -> Vec<&Key> {
-    let mut names: Vec<_> = slices.iter().map(|it| &it.object.key).collect();
+/// Returns the sorted keys of the EndpointSlices.
+fn sorted_keys(slices: &Slices) -> Vec<&ObjectKey> {
+    let mut names: Vec<_> = slices.iter().map(|slice| &slice.object.key).collect();
     names.sort();
     names
 }

@@ -1,4 +1,4 @@
-//! What a Service depends on, and what it comes to.
+//! The inputs and the output of translating one Service.
 
 use std::sync::Arc;
 
@@ -6,49 +6,53 @@ use k8s_openapi::api::core::v1::{Endpoints, Service};
 use lb_common::Protocol;
 use lb_model::ServiceName;
 
-use super::{Slice, Sourced};
+use super::{CompactSlice, Sourced};
 
-/// All that a Service depends on.
+/// All objects and options that the translation of one Service depends on.
 #[derive(Debug)]
-pub(super) struct Input {
+pub(super) struct ServiceInputs {
     pub(super) service: Arc<Sourced<Service>>,
-    pub(super) slices: Vec<Arc<Sourced<Slice>>>,
-    /// Where there are no slices.
-    pub(super) legacy: Option<Arc<Sourced<Endpoints>>>,
-    /// Whether addresses come from pools.
-    pub(super) pooled: bool,
+    pub(super) slices: Vec<Arc<Sourced<CompactSlice>>>,
+    /// The Service's Endpoints object. Set only if it has no EndpointSlices.
+    pub(super) legacy_endpoints: Option<Arc<Sourced<Endpoints>>>,
+    /// Whether load balancer IPs are allocated from pools.
+    pub(super) pools_only: bool,
 }
 
-/// One port of a Service, as its endpoints are looked up by it.
+/// A validated entry of a Service's `spec.ports`, used to look up its endpoints.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Port {
-    /// Empty where the port has no name.
+pub(super) struct ParsedPort {
+    /// The port's name, or an empty string if it is unnamed.
     pub(super) name: String,
     pub(super) number: u16,
-    /// `targetPort` where it is a number.
-    pub(super) target: Option<u16>,
-    /// `nodePort` where there is one.
-    pub(super) on_node: Option<u16>,
+    /// The `targetPort`, if it is given as a number.
+    pub(super) target_port: Option<u16>,
+    /// The `nodePort`, if one is set.
+    pub(super) node_port: Option<u16>,
     pub(super) protocol: Protocol,
 }
 
-/// What one Kubernetes Service comes to.
+/// The result of translating one Kubernetes Service.
 #[derive(Debug, Default)]
-pub(super) struct Found {
-    /// A service for each port; none where nobody reaches it. Those that take their address
-    /// from a pool may have no frontend yet.
+pub(super) struct TranslatedService {
+    /// One service for each reachable port. A service whose address comes from a pool may have no
+    /// frontend yet.
     pub(super) ports: Vec<(ServiceName, Arc<lb_model::Service>)>,
-    /// It as a load balancer, where naru is that; the labels of its namespace are not known yet.
-    pub(super) balancer: Option<Arc<lb_model::Balancer>>,
+    /// The request for load balancer IPs, if Naru is the Service's load balancer. The caller fills
+    /// in the namespace labels.
+    pub(super) address_request: Option<Arc<lb_model::AddressRequest>>,
 }
 
-impl PartialEq for Input {
+impl PartialEq for ServiceInputs {
     fn eq(&self, other: &Self) -> bool {
-        let one = |it: &Option<Arc<Sourced<Endpoints>>>| it.as_ref().map(Arc::as_ptr);
-        let all = |it: &[Arc<Sourced<Slice>>]| it.iter().map(Arc::as_ptr).collect::<Vec<_>>();
+        let legacy_ptr =
+            |legacy: &Option<Arc<Sourced<Endpoints>>>| legacy.as_ref().map(Arc::as_ptr);
+        let slice_ptrs = |slices: &[Arc<Sourced<CompactSlice>>]| {
+            slices.iter().map(Arc::as_ptr).collect::<Vec<_>>()
+        };
         Arc::ptr_eq(&self.service, &other.service)
-            && all(&self.slices) == all(&other.slices)
-            && one(&self.legacy) == one(&other.legacy)
-            && self.pooled == other.pooled
+            && slice_ptrs(&self.slices) == slice_ptrs(&other.slices)
+            && legacy_ptr(&self.legacy_endpoints) == legacy_ptr(&other.legacy_endpoints)
+            && self.pools_only == other.pools_only
     }
 }

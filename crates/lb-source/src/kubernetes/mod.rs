@@ -1,7 +1,8 @@
-//! Services, EndpointSlices, Endpoints, Nodes and MetalLB's kinds → [`Desired`], whoever read
-//! the objects.
+//! Translates Services, EndpointSlices, Endpoints, Nodes and MetalLB resources into the
+//! [`DesiredState`] state.
 //!
-//! Manifests and a cluster's watches hand in the same kinds. Follows kube-proxy where Kubernetes leaves a choice.
+//! The objects can come from manifests or from API watches. Where Kubernetes leaves behaviour
+//! unspecified, the translation matches kube-proxy.
 
 mod address_request;
 mod addresses;
@@ -24,13 +25,16 @@ use std::{
 
 use k8s_openapi::api::core::v1::{Endpoints, Namespace, Node, Service};
 use lb_common::Protocol;
-use lb_model::{BalancerName, Desired, Frontend, Labels};
+use lb_model::{DesiredState, Frontend, Labels, LoadBalancerName};
 
-pub use self::address_request::ingress;
-pub(super) use self::{address_request::is_wish, incremental::same, policies::is_guarded};
-pub use self::{annotations::ANNOTATIONS, cache::Known, slice::Slice};
+pub use self::address_request::load_balancer_ingress;
+pub(super) use self::{
+    address_request::is_validated_annotation, incremental::all_ptr_eq,
+    policies::has_valid_source_ranges,
+};
+pub use self::{annotations::ANNOTATIONS, cache::TranslationCache, slice::CompactSlice};
 use super::{
-    Findings, Origin, Outcome,
+    Diagnostics, LoadResult, Origin,
     gateway::{
         self,
         types::{Gateway, GatewayClass, ReferenceGrant, TcpRoute, UdpRoute},
@@ -38,242 +42,286 @@ use super::{
     metallb::{
         self,
         bgp::{BfdProfile, BgpAdvertisement, BgpPeer, Community},
-        legacy::Legacy,
-        password_secret::Credential,
+        legacy::LegacyConfig,
+        password_secret::PasswordSecret,
         types::{IpAddressPool, L2Advertisement},
     },
-    object::{Key, Object, is_name},
+    object::{KubeObject, ObjectKey, is_valid_name},
 };
 pub use crate::object::Sourced;
 
-/// The [`Service::spec`]'s `loadBalancerClass` that names naru.
+/// The default `spec.loadBalancerClass` that selects Naru.
 pub const LOAD_BALANCER_CLASS: &str = "naru.dev/naru";
 
-/// How Services are read.
+/// Options that control how Services are translated.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Terms {
-    /// The `loadBalancerClass` of those that are ours; none: [`LOAD_BALANCER_CLASS`], and those
-    /// without one.
-    pub class: Option<String>,
-    /// Whether addresses are from pools alone, also where there is no pool.
-    pub pooled: bool,
+pub struct TranslateOptions {
+    /// The `loadBalancerClass` of the Services to handle. `None` selects [`LOAD_BALANCER_CLASS`]
+    /// and Services without a class.
+    pub load_balancer_class: Option<String>,
+    /// Whether load balancer IPs must be allocated from a pool, even if no pool is defined.
+    pub pools_only: bool,
     /// Whether cluster IPs and node ports are left to kube-proxy.
     pub beside_kube_proxy: bool,
 }
 
-/// Objects that count. Those that Services depend on are told apart by where they are: one
-/// that has changed is another one.
+/// The Kubernetes objects to translate, grouped by kind. Changes are detected by pointer
+/// comparison, so a modified object must be in a new `Arc`.
 #[derive(Clone, Debug, Default)]
 pub struct Objects {
-    /// `v1` Service.
+    /// The `v1` Service objects.
     pub services: Vec<Arc<Sourced<Service>>>,
-    /// `v1` Endpoints; consulted where a Service has no EndpointSlice.
+    /// The `v1` Endpoints objects. Used only for Services without an EndpointSlice.
     pub endpoints: Vec<Arc<Sourced<Endpoints>>>,
-    /// `discovery.k8s.io/v1` EndpointSlice.
-    pub slices: Vec<Arc<Sourced<Slice>>>,
-    /// `v1` Node.
+    /// The `discovery.k8s.io/v1` EndpointSlice objects.
+    pub slices: Vec<Arc<Sourced<CompactSlice>>>,
+    /// The `v1` Node objects.
     pub nodes: Vec<Arc<Sourced<Node>>>,
-    /// `v1` Namespace, for its labels.
+    /// The `v1` Namespace objects, needed for their labels.
     pub namespaces: Vec<Arc<Sourced<Namespace>>>,
-    /// `metallb.io/v1beta1` IPAddressPool. Where there is any, Services of type LoadBalancer
-    /// have their addresses from pools alone.
+    /// The `metallb.io/v1beta1` IPAddressPool objects. If any exists, LoadBalancer Services get
+    /// their addresses only from pools.
     pub pools: Vec<Arc<Sourced<IpAddressPool>>>,
-    /// `metallb.io/v1beta1` L2Advertisement.
-    pub advertisements: Vec<Arc<Sourced<L2Advertisement>>>,
-    /// `metallb.io/v1beta2` BGPPeer.
-    pub peers: Vec<Arc<Sourced<BgpPeer>>>,
-    /// `metallb.io/v1beta1` BGPAdvertisement.
-    pub routes: Vec<Arc<Sourced<BgpAdvertisement>>>,
-    /// `metallb.io/v1beta1` Community.
+    /// The `metallb.io/v1beta1` L2Advertisement objects.
+    pub l2_advertisements: Vec<Arc<Sourced<L2Advertisement>>>,
+    /// The `metallb.io/v1beta2` BGPPeer objects.
+    pub bgp_peers: Vec<Arc<Sourced<BgpPeer>>>,
+    /// The `metallb.io/v1beta1` BGPAdvertisement objects.
+    pub bgp_advertisements: Vec<Arc<Sourced<BgpAdvertisement>>>,
+    /// The `metallb.io/v1beta1` Community objects.
     pub communities: Vec<Arc<Sourced<Community>>>,
-    /// `metallb.io/v1beta1` BFDProfile.
-    pub profiles: Vec<Arc<Sourced<BfdProfile>>>,
-    /// `v1` Secret of type `kubernetes.io/basic-auth`.
-    pub credentials: Vec<Arc<Sourced<Credential>>>,
-    /// The ConfigMap that MetalLB's kinds replaced.
-    pub legacy: Vec<Arc<Sourced<Legacy>>>,
-    /// GatewayClass of the Gateway API.
-    pub classes: Vec<Arc<Sourced<GatewayClass>>>,
-    /// Gateway of the Gateway API.
+    /// The `metallb.io/v1beta1` BFDProfile objects.
+    pub bfd_profiles: Vec<Arc<Sourced<BfdProfile>>>,
+    /// The `v1` Secrets of type `kubernetes.io/basic-auth`, which hold BGP passwords.
+    pub credentials: Vec<Arc<Sourced<PasswordSecret>>>,
+    /// MetalLB's legacy ConfigMap, which its CRDs replaced.
+    pub legacy_configs: Vec<Arc<Sourced<LegacyConfig>>>,
+    /// The Gateway API's GatewayClass objects.
+    pub gateway_classes: Vec<Arc<Sourced<GatewayClass>>>,
+    /// The Gateway API's Gateway objects.
     pub gateways: Vec<Arc<Sourced<Gateway>>>,
-    /// TCPRoute of the Gateway API.
+    /// The Gateway API's TCPRoute objects.
     pub tcp_routes: Vec<Arc<Sourced<TcpRoute>>>,
-    /// UDPRoute of the Gateway API.
+    /// The Gateway API's UDPRoute objects.
     pub udp_routes: Vec<Arc<Sourced<UdpRoute>>>,
-    /// ReferenceGrant of the Gateway API.
-    pub grants: Vec<Arc<Sourced<ReferenceGrant>>>,
+    /// The Gateway API's ReferenceGrant objects.
+    pub reference_grants: Vec<Arc<Sourced<ReferenceGrant>>>,
 }
 
 impl Objects {
-    /// Those of several sources together.
-    pub fn gathered<'a>(sources: impl Iterator<Item = &'a Self>) -> Self {
+    /// Concatenates several sets of objects, such as those of the files in a directory.
+    pub fn concat<'a>(sources: impl Iterator<Item = &'a Self>) -> Self {
         let mut all = Self::default();
-        for of in sources {
-            all.services.extend_from_slice(&of.services);
-            all.endpoints.extend_from_slice(&of.endpoints);
-            all.slices.extend_from_slice(&of.slices);
-            all.nodes.extend_from_slice(&of.nodes);
-            all.namespaces.extend_from_slice(&of.namespaces);
-            all.pools.extend_from_slice(&of.pools);
-            all.advertisements.extend_from_slice(&of.advertisements);
-            all.peers.extend_from_slice(&of.peers);
-            all.routes.extend_from_slice(&of.routes);
-            all.communities.extend_from_slice(&of.communities);
-            all.profiles.extend_from_slice(&of.profiles);
-            all.credentials.extend_from_slice(&of.credentials);
-            all.legacy.extend_from_slice(&of.legacy);
-            all.classes.extend_from_slice(&of.classes);
-            all.gateways.extend_from_slice(&of.gateways);
-            all.tcp_routes.extend_from_slice(&of.tcp_routes);
-            all.udp_routes.extend_from_slice(&of.udp_routes);
-            all.grants.extend_from_slice(&of.grants);
+        for source in sources {
+            all.services.extend_from_slice(&source.services);
+            all.endpoints.extend_from_slice(&source.endpoints);
+            all.slices.extend_from_slice(&source.slices);
+            all.nodes.extend_from_slice(&source.nodes);
+            all.namespaces.extend_from_slice(&source.namespaces);
+            all.pools.extend_from_slice(&source.pools);
+            all.l2_advertisements
+                .extend_from_slice(&source.l2_advertisements);
+            all.bgp_peers.extend_from_slice(&source.bgp_peers);
+            all.bgp_advertisements
+                .extend_from_slice(&source.bgp_advertisements);
+            all.communities.extend_from_slice(&source.communities);
+            all.bfd_profiles.extend_from_slice(&source.bfd_profiles);
+            all.credentials.extend_from_slice(&source.credentials);
+            all.legacy_configs.extend_from_slice(&source.legacy_configs);
+            all.gateway_classes
+                .extend_from_slice(&source.gateway_classes);
+            all.gateways.extend_from_slice(&source.gateways);
+            all.tcp_routes.extend_from_slice(&source.tcp_routes);
+            all.udp_routes.extend_from_slice(&source.udp_routes);
+            all.reference_grants
+                .extend_from_slice(&source.reference_grants);
         }
         all
     }
 
-    /// Adds those of `former` that are missing here, where `stays` says so of their place and of what
-    /// messages about their files call them. Says whether there were any.
-    pub(crate) fn keep(&mut self, former: &Self, stays: &dyn Fn(&Origin, &str) -> bool) -> bool {
-        fn kind<T: Object>(
-            now: &mut Vec<Arc<Sourced<T>>>,
-            former: &[Arc<Sourced<T>>],
-            stays: &dyn Fn(&Origin, &str) -> bool,
+    /// Restores the objects of `previous` that are missing from `self` and whose origin and label
+    /// satisfy `filter`. Returns whether any object was restored.
+    pub(crate) fn restore_missing(
+        &mut self,
+        previous: &Self,
+        filter: &dyn Fn(&Origin, &str) -> bool,
+    ) -> bool {
+        fn restore<T: KubeObject>(
+            current: &mut Vec<Arc<Sourced<T>>>,
+            previous: &[Arc<Sourced<T>>],
+            filter: &dyn Fn(&Origin, &str) -> bool,
         ) -> bool {
-            let there: HashSet<Key> = now.iter().map(|it| it.object.key()).collect();
-            let before = now.len();
-            now.extend(former.iter().filter_map(|it| {
-                let mut key = it.object.key();
-                let missing = !there.contains(&key);
+            let present: HashSet<ObjectKey> =
+                current.iter().map(|sourced| sourced.object.key()).collect();
+            let before = current.len();
+            current.extend(previous.iter().filter_map(|old| {
+                let mut key = old.object.key();
+                let missing = !present.contains(&key);
                 if key.namespace.is_empty() {
                     key.namespace = "default".to_owned();
                 }
-                let stays = missing && stays(&it.origin, &format!("{} {key}", T::kind_name()));
-                stays.then(|| Arc::clone(it))
+                let restores = missing && filter(&old.origin, &format!("{} {key}", T::kind_name()));
+                restores.then(|| Arc::clone(old))
             }));
-            now.len() > before
+            current.len() > before
         }
-        kind(&mut self.services, &former.services, stays)
-            | kind(&mut self.endpoints, &former.endpoints, stays)
-            | kind(&mut self.slices, &former.slices, stays)
-            | kind(&mut self.nodes, &former.nodes, stays)
-            | kind(&mut self.namespaces, &former.namespaces, stays)
-            | kind(&mut self.pools, &former.pools, stays)
-            | kind(&mut self.advertisements, &former.advertisements, stays)
-            | kind(&mut self.peers, &former.peers, stays)
-            | kind(&mut self.routes, &former.routes, stays)
-            | kind(&mut self.communities, &former.communities, stays)
-            | kind(&mut self.profiles, &former.profiles, stays)
-            | kind(&mut self.credentials, &former.credentials, stays)
-            | kind(&mut self.legacy, &former.legacy, stays)
-            | kind(&mut self.classes, &former.classes, stays)
-            | kind(&mut self.gateways, &former.gateways, stays)
-            | kind(&mut self.tcp_routes, &former.tcp_routes, stays)
-            | kind(&mut self.udp_routes, &former.udp_routes, stays)
-            | kind(&mut self.grants, &former.grants, stays)
+        restore(&mut self.services, &previous.services, filter)
+            | restore(&mut self.endpoints, &previous.endpoints, filter)
+            | restore(&mut self.slices, &previous.slices, filter)
+            | restore(&mut self.nodes, &previous.nodes, filter)
+            | restore(&mut self.namespaces, &previous.namespaces, filter)
+            | restore(&mut self.pools, &previous.pools, filter)
+            | restore(
+                &mut self.l2_advertisements,
+                &previous.l2_advertisements,
+                filter,
+            )
+            | restore(&mut self.bgp_peers, &previous.bgp_peers, filter)
+            | restore(
+                &mut self.bgp_advertisements,
+                &previous.bgp_advertisements,
+                filter,
+            )
+            | restore(&mut self.communities, &previous.communities, filter)
+            | restore(&mut self.bfd_profiles, &previous.bfd_profiles, filter)
+            | restore(&mut self.credentials, &previous.credentials, filter)
+            | restore(&mut self.legacy_configs, &previous.legacy_configs, filter)
+            | restore(&mut self.gateway_classes, &previous.gateway_classes, filter)
+            | restore(&mut self.gateways, &previous.gateways, filter)
+            | restore(&mut self.tcp_routes, &previous.tcp_routes, filter)
+            | restore(&mut self.udp_routes, &previous.udp_routes, filter)
+            | restore(
+                &mut self.reference_grants,
+                &previous.reference_grants,
+                filter,
+            )
     }
 
-    /// Whether some of `former` are missing here.
-    pub(crate) fn lack_some(&self, former: &Self) -> bool {
-        self.clone().keep(former, &|_, _| true)
+    /// Returns whether any object of `previous` is missing from `self`.
+    pub(crate) fn is_missing_any_of(&self, previous: &Self) -> bool {
+        self.clone().restore_missing(previous, &|_, _| true)
     }
 }
 
-/// Works out what the objects of one moment ask for. `known` is what this found the last
-/// time, so that the same Services are not worked out again: of
-/// the same terms.
-pub fn translate(objects: Objects, terms: &Terms, known: &mut Known) -> Outcome {
-    if let Some(loaded) = known.again(&objects, terms) {
+/// Translates the objects into the desired state. `cache` holds the previous results, so that
+/// unchanged Services are not translated again. It must have been built with the same `options`.
+pub fn translate(
+    objects: Objects,
+    options: &TranslateOptions,
+    cache: &mut TranslationCache,
+) -> LoadResult {
+    if let Some(loaded) = cache.translate_incrementally(&objects, options) {
         return Ok(loaded);
     }
-    let loaded = translate_all(&objects, terms, known)?;
-    known.last = Some((objects, loaded.clone()));
+    let loaded = translate_all(&objects, options, cache)?;
+    cache.last_translation = Some((objects, loaded.clone()));
     Ok(loaded)
 }
 
-fn translate_all(objects: &Objects, terms: &Terms, known: &mut Known) -> Outcome {
-    let mut findings = Findings::default();
-    let services = index(&objects.services, &mut findings);
-    let slices = index(&objects.slices, &mut findings);
-    let endpoints = index(&objects.endpoints, &mut findings);
-    let endpoints = endpoints::Index::new(slices, endpoints, &services, &mut findings);
+fn translate_all(
+    objects: &Objects,
+    options: &TranslateOptions,
+    cache: &mut TranslationCache,
+) -> LoadResult {
+    let mut diagnostics = Diagnostics::default();
+    let services = index_by_key(&objects.services, &mut diagnostics);
+    let slices = index_by_key(&objects.slices, &mut diagnostics);
+    let endpoints = index_by_key(&objects.endpoints, &mut diagnostics);
+    let endpoints = endpoints::EndpointIndex::new(slices, endpoints, &services, &mut diagnostics);
 
-    let legacy = || objects.legacy.iter().map(|it| &it.object);
-    for it in legacy() {
-        findings.add(&it.findings);
+    let legacy = || objects.legacy_configs.iter().map(|config| &config.object);
+    for config in legacy() {
+        diagnostics.extend_from(&config.diagnostics);
     }
-    let pools = objects.pools.iter().map(|it| &**it);
-    let advertisements = objects.advertisements.iter().map(|it| &**it);
-    let lan = metallb::read(
-        metallb::Written {
-            pools: pools.chain(legacy().flat_map(|it| &it.pools)).collect(),
-            advertisements: advertisements
-                .chain(legacy().flat_map(|it| &it.advertisements))
+    let pools = objects.pools.iter().map(|pool| &**pool);
+    let advertisements = objects.l2_advertisements.iter().map(|object| &**object);
+    let metallb_config = metallb::translate(
+        metallb::InputObjects {
+            pools: pools
+                .chain(legacy().flat_map(|config| &config.pools))
                 .collect(),
-            peers: (objects.peers.iter().map(|it| &**it))
-                .chain(legacy().flat_map(|it| &it.peers))
+            l2_advertisements: advertisements
+                .chain(legacy().flat_map(|config| &config.l2_advertisements))
                 .collect(),
-            routes: (objects.routes.iter().map(|it| &**it))
-                .chain(legacy().flat_map(|it| &it.routes))
+            peers: (objects.bgp_peers.iter().map(|peer| &**peer))
+                .chain(legacy().flat_map(|config| &config.peers))
                 .collect(),
-            communities: (objects.communities.iter().map(|it| &**it))
-                .chain(legacy().flat_map(|it| &it.communities))
+            bgp_advertisements: (objects.bgp_advertisements.iter().map(|object| &**object))
+                .chain(legacy().flat_map(|config| &config.bgp_advertisements))
                 .collect(),
-            profiles: (objects.profiles.iter().map(|it| &**it))
-                .chain(legacy().flat_map(|it| &it.profiles))
+            communities: (objects.communities.iter().map(|object| &**object))
+                .chain(legacy().flat_map(|config| &config.communities))
                 .collect(),
-            credentials: objects.credentials.iter().map(|it| &**it).collect(),
-            namespaces: objects.namespaces.iter().map(|it| &**it).collect(),
+            bfd_profiles: (objects.bfd_profiles.iter().map(|profile| &**profile))
+                .chain(legacy().flat_map(|config| &config.bfd_profiles))
+                .collect(),
+            password_secrets: objects.credentials.iter().map(|secret| &**secret).collect(),
+            namespaces: objects.namespaces.iter().map(|object| &**object).collect(),
         },
-        &mut findings,
+        &mut diagnostics,
     );
-    let nodes = nodes::read(index(&objects.nodes, &mut findings), &mut findings);
-    let plan = plan(objects, &services, &lan, &mut findings);
+    let nodes = nodes::translate_nodes(
+        index_by_key(&objects.nodes, &mut diagnostics),
+        &mut diagnostics,
+    );
+    let plan = build_gateway_plan(objects, &services, &metallb_config, &mut diagnostics);
     let mut labels: BTreeMap<String, Labels> = BTreeMap::new();
-    let mut owners: BTreeMap<Taken, (Key, &Origin)> = BTreeMap::new();
+    let mut owners: BTreeMap<ExclusiveResource, (ObjectKey, &Origin)> = BTreeMap::new();
     let (mut ports, mut balancers) = (Vec::new(), Vec::new());
-    // To be handed over one by one.
-    let mut before = std::mem::take(known);
-    let terms = &Terms {
-        pooled: terms.pooled || !lan.pools.is_empty(),
-        ..terms.clone()
+    // Entries that are still valid are moved back from the old cache one by one.
+    let mut old_cache = std::mem::take(cache);
+    let options = &TranslateOptions {
+        pools_only: options.pools_only || !metallb_config.pools.is_empty(),
+        ..options.clone()
     };
     for (key, service) in services {
-        let input = endpoints.input(&key, service, terms.pooled);
-        let entry = known.renew(&mut before, key.clone(), input, |key, input, findings| {
-            service::ports(key, input, terms, findings)
-        });
-        findings.add(&entry.findings);
-        if let Some(balancer) = &mut entry.found.balancer {
-            let of = |namespace: &String| lan.namespace_labels(namespace);
-            let labels = labels.entry(key.namespace.clone()).or_insert_with_key(of);
+        let input = endpoints.inputs_for(&key, service, options.pools_only);
+        let entry = cache.reuse_or_translate(
+            &mut old_cache,
+            key.clone(),
+            input,
+            |key, input, diagnostics| service::translate_service(key, input, options, diagnostics),
+        );
+        diagnostics.extend_from(&entry.diagnostics);
+        if let Some(balancer) = &mut entry.translated.address_request {
+            let lookup_labels = |namespace: &String| metallb_config.namespace_labels(namespace);
+            let labels = labels
+                .entry(key.namespace.clone())
+                .or_insert_with_key(lookup_labels);
             if balancer.namespace_labels != *labels {
                 Arc::make_mut(balancer).namespace_labels = labels.clone();
             }
-            balancers.push((BalancerName(key.to_string()), Arc::clone(balancer)));
+            balancers.push((LoadBalancerName(key.to_string()), Arc::clone(balancer)));
         }
-        for (name, port) in &entry.found.ports {
-            // An external IP may be the cluster IP of the same Service.
-            let frontends: BTreeSet<_> = port.named().map(|it| Taken::Frontend(*it)).collect();
-            let on_node = port.served_node_port();
-            let on_node = on_node.map(|it| Taken::NodePort(it.port, it.protocol));
-            let checked = port.health_check_port.map(Taken::HealthCheck);
-            for frontend in frontends.into_iter().chain(on_node).chain(checked) {
+        for (name, port) in &entry.translated.ports {
+            // Deduplicate, because an external IP may equal the cluster IP of the same Service.
+            let frontends: BTreeSet<_> = port
+                .fixed_frontends()
+                .map(|frontend| ExclusiveResource::Frontend(*frontend))
+                .collect();
+            let node_port = port.served_node_port();
+            let node_port = node_port
+                .map(|node_port| ExclusiveResource::NodePort(node_port.port, node_port.protocol));
+            let health_port = port
+                .health_check_node_port
+                .map(ExclusiveResource::HealthCheckPort);
+            for frontend in frontends.into_iter().chain(node_port).chain(health_port) {
                 match owners.entry(frontend) {
                     Entry::Vacant(entry) => {
                         entry.insert((key.clone(), &service.origin));
                     }
-                    // All ports of a Service have the same.
+                    // All ports of a Service share one health check node port.
                     Entry::Occupied(entry)
-                        if entry.get().0 == key && matches!(entry.key(), Taken::HealthCheck(_)) => {
-                    }
+                        if entry.get().0 == key
+                            && matches!(entry.key(), ExclusiveResource::HealthCheckPort(_)) => {}
                     Entry::Occupied(entry) => {
-                        let (other, origin) = entry.get();
-                        findings.conflict(
+                        let (owner, origin) = entry.get();
+                        diagnostics.add_conflict(
                             &service.origin,
                             &format!("Service {key}"),
-                            &format!("Service {other}"),
+                            &format!("Service {owner}"),
                             format!(
-                                "{} is already taken by Service {other} ({origin})",
+                                "{} is already taken by Service {owner} ({origin})",
                                 entry.key()
                             ),
                             "give one of the two another address or port",
@@ -284,83 +332,85 @@ fn translate_all(objects: &Objects, terms: &Terms, known: &mut Known) -> Outcome
             ports.push((name.clone(), Arc::clone(port)));
         }
     }
-    let (gateways, listeners) = known.serve(plan, &lan, terms.pooled, &mut findings);
-    findings.outcome(Desired {
+    let (gateways, listeners) =
+        cache.translate_gateways(plan, &metallb_config, options.pools_only, &mut diagnostics);
+    diagnostics.into_result(DesiredState {
         services: ports.into_iter().chain(listeners).collect(),
         nodes,
-        balancers: balancers.into_iter().chain(gateways).collect(),
-        pools: lan.pools,
-        advertisements: lan.advertisements,
-        routers: lan.routers,
-        routes: lan.routes,
-        ..Desired::default()
+        address_requests: balancers.into_iter().chain(gateways).collect(),
+        pools: metallb_config.pools,
+        l2_advertisements: metallb_config.l2_advertisements,
+        bgp_peers: metallb_config.bgp_peers,
+        bgp_advertisements: metallb_config.bgp_advertisements,
+        ..DesiredState::default()
     })
 }
 
-fn plan(
+fn build_gateway_plan(
     objects: &Objects,
-    services: &BTreeMap<Key, &Arc<Sourced<Service>>>,
-    lan: &metallb::Lan,
-    findings: &mut Findings,
-) -> gateway::Plan {
-    let written = gateway::Written {
-        classes: index(&objects.classes, findings),
-        gateways: index(&objects.gateways, findings),
-        tcp_routes: index(&objects.tcp_routes, findings),
-        udp_routes: index(&objects.udp_routes, findings),
-        grants: index(&objects.grants, findings),
+    services: &BTreeMap<ObjectKey, &Arc<Sourced<Service>>>,
+    metallb_config: &metallb::MetalLbConfig,
+    diagnostics: &mut Diagnostics,
+) -> gateway::GatewayPlan {
+    let inputs = gateway::GatewayInputs {
+        classes: index_by_key(&objects.gateway_classes, diagnostics),
+        gateways: index_by_key(&objects.gateways, diagnostics),
+        tcp_routes: index_by_key(&objects.tcp_routes, diagnostics),
+        udp_routes: index_by_key(&objects.udp_routes, diagnostics),
+        grants: index_by_key(&objects.reference_grants, diagnostics),
         services,
-        lan,
+        metallb_config,
     };
-    gateway::read(&written, findings)
+    gateway::build_plan(&inputs, diagnostics)
 }
 
-/// What only one Service can have.
+/// A frontend or node port that only one Service may use.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Taken {
+enum ExclusiveResource {
     Frontend(Frontend),
     NodePort(u16, Protocol),
-    HealthCheck(u16),
+    HealthCheckPort(u16),
 }
 
-impl fmt::Display for Taken {
+impl fmt::Display for ExclusiveResource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Frontend(frontend) => write!(f, "frontend {frontend}"),
             Self::NodePort(port, protocol) => write!(f, "node port {port}/{protocol}"),
-            Self::HealthCheck(port) => write!(f, "health check node port {port}"),
+            Self::HealthCheckPort(port) => write!(f, "health check node port {port}"),
         }
     }
 }
 
-/// The objects of one kind by name, so that equal input gives equal order.
-fn index<'a, T: Object>(
+/// Indexes the objects of one kind by namespace and name, which gives a deterministic order.
+/// Reports missing, invalid and duplicate names.
+fn index_by_key<'a, T: KubeObject>(
     objects: &'a [Arc<Sourced<T>>],
-    findings: &mut Findings,
-) -> BTreeMap<Key, &'a Arc<Sourced<T>>> {
-    let mut index: BTreeMap<Key, &Arc<Sourced<T>>> = BTreeMap::new();
+    diagnostics: &mut Diagnostics,
+) -> BTreeMap<ObjectKey, &'a Arc<Sourced<T>>> {
+    let mut index: BTreeMap<ObjectKey, &Arc<Sourced<T>>> = BTreeMap::new();
     for sourced in objects {
         let mut key = sourced.object.key();
         let namespace = key.namespace.as_str();
-        let (what, remedy) = if key.name.is_empty() {
+        let (message, remedy) = if key.name.is_empty() {
             key.name = "?".to_owned();
-            let what = "metadata.name is missing";
-            (what.to_owned(), "give the object a name")
-        } else if !(namespace.is_empty() || is_name(namespace) && is_name(&key.name)) {
-            let what = "Kubernetes does not accept its name or namespace";
+            let message = "metadata.name is missing";
+            (message.to_owned(), "give the object a name")
+        } else if !(namespace.is_empty() || is_valid_name(namespace) && is_valid_name(&key.name)) {
+            let message = "Kubernetes does not accept its name or namespace";
             (
-                what.to_owned(),
+                message.to_owned(),
                 "use lower-case letters, digits, `-` and `.`",
             )
-        } else if let Some(other) = index.get(&key) {
-            let what = format!("it is already defined at {}", other.origin);
-            (what, "remove one of the two, or rename it")
+        } else if let Some(first) = index.get(&key) {
+            let message = format!("it is already defined at {}", first.origin);
+            (message, "remove one of the two, or rename it")
         } else {
             index.insert(key, sourced);
             continue;
         };
         let object = format!("{} {key}", T::kind_name());
-        findings.problem(&sourced.origin, &object, what, remedy);
+        diagnostics.add_problem(&sourced.origin, &object, message, remedy);
     }
     index
 }

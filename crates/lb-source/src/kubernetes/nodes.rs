@@ -1,55 +1,63 @@
-//! Nodes → their names, addresses and labels.
+//! Extracts the names, addresses and labels of Kubernetes Nodes.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use k8s_openapi::api::core::v1::Node;
 
-use super::{Key, Sourced};
-use crate::{About, Findings};
+use super::{ObjectKey, Sourced};
+use crate::{Diagnostics, ObjectReporter};
 
-/// The cluster autoscaler's mark on a node that it is about to remove.
-const TO_BE_DELETED: &str = "ToBeDeletedByClusterAutoscaler";
+/// The taint that the cluster autoscaler puts on a node that it is about to remove.
+const TO_BE_DELETED_TAINT: &str = "ToBeDeletedByClusterAutoscaler";
 
-/// What each node is known by in the cluster, by its name.
-pub(super) fn read(
-    nodes: BTreeMap<Key, &Arc<Sourced<Node>>>,
-    findings: &mut Findings,
+/// Translates all Nodes, and returns their addresses, labels and state by node name.
+pub(super) fn translate_nodes(
+    nodes: BTreeMap<ObjectKey, &Arc<Sourced<Node>>>,
+    diagnostics: &mut Diagnostics,
 ) -> BTreeMap<String, lb_model::Node> {
-    let nodes = nodes.into_iter().map(|(Key { name, .. }, node)| {
+    let nodes = nodes.into_iter().map(|(ObjectKey { name, .. }, node)| {
         let label = format!("Node {name}");
-        let node = one(&node.object, &mut findings.about(&node.origin, &label));
+        let node = translate_node(
+            &node.object,
+            &mut diagnostics.reporter_for(&node.origin, &label),
+        );
         (name, node)
     });
     nodes.collect()
 }
 
-fn one(node: &Node, about: &mut About<'_>) -> lb_model::Node {
-    let mut taints = node.spec.iter().flat_map(|it| it.taints.iter().flatten());
-    let is_marked = taints.any(|it| it.key == TO_BE_DELETED);
-    let mut known = lb_model::Node {
+fn translate_node(node: &Node, reporter: &mut ObjectReporter<'_>) -> lb_model::Node {
+    let mut taints = node
+        .spec
+        .iter()
+        .flat_map(|spec| spec.taints.iter().flatten());
+    let is_tainted = taints.any(|taint| taint.key == TO_BE_DELETED_TAINT);
+    let mut translated = lb_model::Node {
         labels: node.metadata.labels.clone().unwrap_or_default(),
-        leaving: is_marked || node.metadata.deletion_timestamp.is_some(),
+        is_being_removed: is_tainted || node.metadata.deletion_timestamp.is_some(),
         ..lb_model::Node::default()
     };
     let status = node.status.iter();
-    let addresses = status.clone().flat_map(|it| it.addresses.iter().flatten());
-    for it in addresses.filter(|it| it.type_ == "InternalIP") {
-        match it.address.parse() {
-            Ok(ip) => drop(known.addresses.insert(ip)),
-            Err(_) => about.problem(
-                format!("its InternalIP `{}` is not an IP address", it.address),
+    let addresses = status
+        .clone()
+        .flat_map(|status| status.addresses.iter().flatten());
+    for entry in addresses.filter(|entry| entry.type_ == "InternalIP") {
+        match entry.address.parse() {
+            Ok(ip) => drop(translated.addresses.insert(ip)),
+            Err(_) => reporter.add_problem(
+                format!("its InternalIP `{}` is not an IP address", entry.address),
                 "write one such as 192.168.56.101",
             ),
         }
     }
-    if known.addresses.is_empty() {
-        about.note(
+    if translated.addresses.is_empty() {
+        reporter.warn(
             "it has no InternalIP among status.addresses, so no packet can be handed over \
                     to it",
         );
     }
-    let mut conditions = status.flat_map(|it| it.conditions.iter().flatten());
-    known.network_unavailable =
-        conditions.any(|it| it.type_ == "NetworkUnavailable" && it.status == "True");
-    known
+    let mut conditions = status.flat_map(|status| status.conditions.iter().flatten());
+    translated.network_unavailable = conditions
+        .any(|condition| condition.type_ == "NetworkUnavailable" && condition.status == "True");
+    translated
 }

@@ -1,4 +1,4 @@
-//! One Kubernetes Service → a service for each of its ports.
+//! Translates a Kubernetes Service into one load-balanced service per port.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,69 +11,80 @@ use lb_common::{Family, Protocol, maglev};
 use lb_model::{Frontend, NodePort, ServiceName, TrafficPolicy};
 
 use super::{
-    Key, Sourced, Terms,
-    addresses::{self, Addresses},
+    ObjectKey, Sourced, TranslateOptions,
+    addresses::{self, ServiceAddresses},
     annotations,
-    input::{Found, Input, Port},
+    input::{ParsedPort, ServiceInputs, TranslatedService},
     policies,
 };
-use crate::{About, Findings, health, object::is_name, rules};
+use crate::{Diagnostics, ObjectReporter, health, object::is_valid_name, rules};
 
-/// Reads it.
-pub(super) fn ports(key: &Key, input: &Input, terms: &Terms, findings: &mut Findings) -> Found {
+/// Translates a Service into one service per port and an optional address request.
+pub(super) fn translate_service(
+    key: &ObjectKey,
+    input: &ServiceInputs,
+    options: &TranslateOptions,
+    diagnostics: &mut Diagnostics,
+) -> TranslatedService {
     let Sourced { origin, object } = &*input.service;
     let label = format!("Service {key}");
-    let about = &mut findings.about(origin, &label);
+    let reporter = &mut diagnostics.reporter_for(origin, &label);
     let Some(spec) = &object.spec else {
-        about.problem("spec is missing", "write its ports and type");
-        return Found::default();
+        reporter.add_problem("spec is missing", "write its ports and type");
+        return TranslatedService::default();
     };
-    // What holds for each of its ports.
-    let mut every = lb_model::Service::default();
-    let weights = annotations::read(object.metadata.annotations.as_ref(), &mut every, about);
-    let Some(addresses) = addresses::read(object, spec, terms, about) else {
-        return Found::default();
+    // The settings shared by all ports of the Service.
+    let mut template = lb_model::Service::default();
+    let weights = annotations::apply_annotations(
+        object.metadata.annotations.as_ref(),
+        &mut template,
+        reporter,
+    );
+    let Some(addresses) = addresses::parse_addresses(object, spec, options, reporter) else {
+        return TranslatedService::default();
     };
-    policies::read(object, spec, &mut every, about);
-    every.health_check_port = every.health_check_port.filter(|_| !terms.beside_kube_proxy);
+    policies::apply_policies(object, spec, &mut template, reporter);
+    template.health_check_node_port = template
+        .health_check_node_port
+        .filter(|_| !options.beside_kube_proxy);
 
     let ports = spec.ports.as_deref().unwrap_or_default();
     if ports.is_empty() {
-        about.problem("spec.ports is empty", "name at least one port");
+        reporter.add_problem("spec.ports is empty", "name at least one port");
     }
-    let mut named = BTreeSet::new();
+    let mut seen_names = BTreeSet::new();
     let mut services = Vec::new();
-    let mut balanced = BTreeMap::new();
+    let mut balanced_ports = BTreeMap::new();
     for port in ports {
-        let Some(port) = about.read(read_port(port)) else {
+        let Some(port) = reporter.ok_or_report(parse_port(port)) else {
             continue;
         };
-        let Port { name, number, .. } = &port;
-        if !name.is_empty() && !is_name(name) {
-            let what = format!("Kubernetes does not accept `{name}` as the name of a port");
-            about.problem(what, "use lower-case letters, digits and `-`");
+        let ParsedPort { name, number, .. } = &port;
+        if !name.is_empty() && !is_valid_name(name) {
+            let message = format!("Kubernetes does not accept `{name}` as the name of a port");
+            reporter.add_problem(message, "use lower-case letters, digits and `-`");
             continue;
         }
-        if !named.insert(name.clone()) {
-            let what = match name.as_str() {
+        if !seen_names.insert(name.clone()) {
+            let message = match name.as_str() {
                 "" => "it has several ports, and not all have a name".to_owned(),
                 _ => format!("two ports are called {name}"),
             };
-            about.problem(what, "give each port a name of its own");
+            reporter.add_problem(message, "give each port a name of its own");
             continue;
         }
-        if addresses.wants_node_ports && port.on_node.is_none() {
-            let what = format!(
+        if addresses.expects_node_ports && port.node_port.is_none() {
+            let message = format!(
                 "port {number} has no nodePort, and Naru does not allocate one: \
                                 write one"
             );
-            about.note(what);
+            reporter.warn(message);
         }
-        if !addresses.reach(&port) {
+        if !addresses.is_reachable(&port) {
             continue;
         }
-        let found = input.endpoints(key, &port, &weights, about);
-        let at = |ips: &BTreeSet<IpAddr>| -> BTreeSet<Frontend> {
+        let endpoints = input.collect_endpoints(key, &port, &weights, reporter);
+        let frontends_for = |ips: &BTreeSet<IpAddr>| -> BTreeSet<Frontend> {
             let frontend = |&ip| Frontend {
                 addr: SocketAddr::new(ip, port.number),
                 protocol: port.protocol,
@@ -81,80 +92,95 @@ pub(super) fn ports(key: &Key, input: &Input, terms: &Terms, findings: &mut Find
             ips.iter().map(frontend).collect()
         };
         let served = lb_model::Service {
-            frontends: at(&addresses.load_balancer),
-            external: at(&addresses.external),
-            cluster: match port.protocol {
+            frontends: frontends_for(&addresses.load_balancer_ips),
+            external_ip_frontends: frontends_for(&addresses.external_ips),
+            cluster_ip_frontends: match port.protocol {
                 Protocol::Sctp => BTreeSet::new(),
-                Protocol::Tcp | Protocol::Udp => at(&addresses.cluster),
+                Protocol::Tcp | Protocol::Udp => frontends_for(&addresses.cluster_ips),
             },
-            node_port: node_port(&port, &addresses, &found),
-            endpoints: found,
-            ..every.clone()
+            node_port: build_node_port(&port, &addresses, &endpoints),
+            endpoints,
+            ..template.clone()
         };
-        if addresses.take_packets(&port)
-            && let Some(objection) = on_other_ports(&port, &addresses)
+        if addresses.is_externally_reachable(&port)
+            && let Some(error) = sctp_target_port_error(&port, &addresses)
         {
-            about.problem(objection.what, objection.remedy);
-        } else if port.on_node.is_some() && addresses.node_ports && served.node_port.is_none() {
-            about.note(format!(
+            reporter.add_problem(error.message, error.remedy);
+        } else if port.node_port.is_some()
+            && addresses.serves_node_ports
+            && served.node_port.is_none()
+        {
+            reporter.warn(format!(
                 "port {number} has no node port: over SCTP a node port has to equal the targetPort"
             ));
         }
-        if port.protocol == Protocol::Sctp && !addresses.cluster.is_empty() {
-            about.note(format!(
+        if port.protocol == Protocol::Sctp && !addresses.cluster_ips.is_empty() {
+            reporter.warn(format!(
                 "port {number} is not served at its cluster IP: Naru does not translate SCTP \
                  sockets"
             ));
         }
-        if served.protocol().is_none() && !addresses.pooled {
+        if served.protocol().is_none() && !addresses.from_pool {
             continue;
         }
-        if let Some(check) = &every.health_check {
-            let fits = health::fits(check, port.protocol);
-            about.read_in("annotation naru.dev/health-check", fits);
+        if let Some(check) = &template.health_check {
+            let result = health::validate_protocol(check, port.protocol);
+            reporter.ok_or_report_field("annotation naru.dev/health-check", result);
         }
-        examine(&served, about);
-        if addresses.pooled {
-            // Its address is not known yet.
+        validate_service(&served, reporter);
+        if addresses.from_pool {
+            // The frontend is not allocated yet, so only the endpoint ports can be validated.
             for &endpoint in served.endpoints.keys() {
-                about.read(rules::on_port(endpoint, *number, port.protocol));
+                reporter.ok_or_report(rules::validate_endpoint_port(
+                    endpoint,
+                    *number,
+                    port.protocol,
+                ));
             }
         }
         let name = match name.as_str() {
             "" => ServiceName(format!("{key}:{number}")),
             _ => ServiceName(format!("{key}:{name}")),
         };
-        balanced.insert(name.clone(), (*number, port.protocol));
+        balanced_ports.insert(name.clone(), (*number, port.protocol));
         services.push((name, Arc::new(served)));
     }
-    let balancer = addresses.wish.filter(|_| !balanced.is_empty());
-    let balancer = balancer.map(|mut it| {
-        it.external_policy = every.external_policy;
-        if it.external_policy == TrafficPolicy::Local {
+    let balancer = addresses
+        .address_request
+        .filter(|_| !balanced_ports.is_empty());
+    let balancer = balancer.map(|mut request| {
+        request.external_policy = template.external_policy;
+        if request.external_policy == TrafficPolicy::Local {
             let selector = spec.selector.iter().flatten();
-            let selector: Vec<_> = selector.map(|(key, it)| format!("{key}={it}")).collect();
-            it.backend_key = selector.join(",");
+            let selector: Vec<_> = selector
+                .map(|(key, value)| format!("{key}={value}"))
+                .collect();
+            request.backend_key = selector.join(",");
         }
-        it.ports = balanced;
-        Arc::new(it)
+        request.ports = balanced_ports;
+        Arc::new(request)
     });
-    Found {
+    TranslatedService {
         ports: services,
-        balancer,
+        address_request: balancer,
     }
 }
 
-/// The node port of a port, and the families in which it is served.
-fn node_port(
-    port: &Port,
-    addresses: &Addresses,
+/// Returns the node port of a Service port with its IP families. Returns `None` if there is none,
+/// or if it would need an SCTP port rewrite.
+fn build_node_port(
+    port: &ParsedPort,
+    addresses: &ServiceAddresses,
     endpoints: &BTreeMap<SocketAddr, lb_model::Endpoint>,
 ) -> Option<NodePort> {
     let number = port
-        .on_node
-        .filter(|_| addresses.node_ports || addresses.node_ports_left)?;
-    let mut targets = endpoints.keys().map(SocketAddr::port).chain(port.target);
-    if !targets.all(|target| rules::same_port(port.protocol, number, target)) {
+        .node_port
+        .filter(|_| addresses.serves_node_ports || addresses.kube_proxy_node_ports)?;
+    let mut targets = endpoints
+        .keys()
+        .map(SocketAddr::port)
+        .chain(port.target_port);
+    if !targets.all(|target| rules::can_map_port(port.protocol, number, target)) {
         return None;
     }
     let mut families = addresses.families.clone();
@@ -168,21 +194,25 @@ fn node_port(
         port: number,
         protocol: port.protocol,
         families,
-        left_to_kube_proxy: addresses.node_ports_left,
+        left_to_kube_proxy: addresses.kube_proxy_node_ports,
     })
 }
 
-/// What is wrong with a port over SCTP whose `targetPort` is another one.
-fn on_other_ports(port: &Port, addresses: &Addresses) -> Option<rules::Objection> {
-    let target = port.target?;
-    let from = match port.on_node.filter(|_| addresses.wants_node_ports) {
+/// Returns an error if an SCTP port has a different `targetPort`, since SCTP ports cannot be
+/// rewritten.
+fn sctp_target_port_error(
+    port: &ParsedPort,
+    addresses: &ServiceAddresses,
+) -> Option<rules::ValidationError> {
+    let target = port.target_port?;
+    let from = match port.node_port.filter(|_| addresses.expects_node_ports) {
         Some(number) => number,
         None => port.number,
     };
-    if rules::same_port(port.protocol, from, target) {
+    if rules::can_map_port(port.protocol, from, target) {
         return None;
     }
-    Some(rules::Objection::new(
+    Some(rules::ValidationError::new(
         format!(
             "port {from} has targetPort {target}: over SCTP the port cannot be changed, because \
              the checksum covers the whole packet"
@@ -191,43 +221,44 @@ fn on_other_ports(port: &Port, addresses: &Addresses) -> Option<rules::Objection
     ))
 }
 
-/// Looks at what a port came to as a whole.
-fn examine(service: &lb_model::Service, about: &mut About<'_>) {
+/// Validates a translated service: checks its endpoints against its frontends and its Maglev table
+/// size.
+fn validate_service(service: &lb_model::Service, reporter: &mut ObjectReporter<'_>) {
     let family = |addr: &SocketAddr| Family::of(addr.ip());
-    for frontend in service.named() {
+    for frontend in service.fixed_frontends() {
         for &endpoint in service.endpoints.keys() {
-            about.read(rules::behind(endpoint, frontend));
+            reporter.ok_or_report(rules::validate_endpoint(endpoint, frontend));
         }
-        let wanted = family(&frontend.addr);
+        let required = family(&frontend.addr);
         let mut endpoints = service.endpoints.keys();
-        if !service.endpoints.is_empty() && !endpoints.any(|it| family(it) == wanted) {
-            let what = format!("frontend {frontend} has no backend: no endpoint is {wanted}");
-            about.note(what);
+        if !service.endpoints.is_empty() && !endpoints.any(|addr| family(addr) == required) {
+            let message = format!("frontend {frontend} has no backend: no endpoint is {required}");
+            reporter.warn(message);
         }
     }
     let (slots, n) = (service.maglev_slots, service.endpoints.len() as u64);
     let uneven = u64::from(slots) < n * 100 && slots < maglev::DEFAULT_SLOTS;
-    if service.algorithm.hashes() && uneven {
-        about.note(format!(
+    if service.algorithm.is_hash_based() && uneven {
+        reporter.warn(format!(
             "{slots} Maglev slots are too few to balance {n} endpoints evenly; use at least 100 \
              for each endpoint"
         ));
     }
 }
 
-pub(super) fn read_port(port: &ServicePort) -> Result<Port, rules::Objection> {
-    Ok(Port {
+pub(super) fn parse_port(port: &ServicePort) -> Result<ParsedPort, rules::ValidationError> {
+    Ok(ParsedPort {
         name: port.name.clone().unwrap_or_default(),
-        number: rules::port(port.port)?,
-        target: match port.target_port {
+        number: rules::validate_port(port.port)?,
+        target_port: match port.target_port {
             // An unset target port reads as 0 from some tools.
             None | Some(IntOrString::String(_) | IntOrString::Int(0)) => None,
-            Some(IntOrString::Int(target)) => Some(rules::port(target)?),
+            Some(IntOrString::Int(target)) => Some(rules::validate_port(target)?),
         },
-        on_node: match port.node_port {
+        node_port: match port.node_port {
             None | Some(0) => None,
-            Some(number) => Some(rules::port(number)?),
+            Some(number) => Some(rules::validate_port(number)?),
         },
-        protocol: rules::protocol(port.protocol.as_deref())?,
+        protocol: rules::parse_protocol(port.protocol.as_deref())?,
     })
 }

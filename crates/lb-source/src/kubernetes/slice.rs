@@ -1,7 +1,7 @@
-//! What naru goes by of an EndpointSlice.
+//! A compact representation of an EndpointSlice, with only the fields that Naru uses.
 //!
-//! A cluster's endpoints are most of what its manifests say, and Kubernetes' type has room
-//! for five times as much: what is kept until the next change is kept in this form.
+//! Endpoints make up most of a cluster's data, and the `k8s_openapi` type needs five times as much
+//! memory. Slices are therefore cached in this form.
 
 use std::{borrow::Cow, sync::Arc};
 
@@ -12,58 +12,65 @@ use k8s_openapi::{
     },
     apimachinery::pkg::apis::meta::v1::Time,
 };
-use lb_model::{Condition, Hints};
+use lb_model::{EndpointCondition, TopologyHints};
 
-use super::{Key, Object};
+use super::{KubeObject, ObjectKey};
 
-/// Ties an EndpointSlice to its Service (discovery/v1, `LabelServiceName`).
+/// The label that links an EndpointSlice to its Service (`LabelServiceName` in discovery/v1).
 pub(super) const SERVICE_LABEL: &str = "kubernetes.io/service-name";
 
-/// An EndpointSlice.
+/// An EndpointSlice reduced to the fields that Naru uses.
 #[derive(Clone, Debug)]
-pub struct Slice {
-    pub(super) key: Key,
-    /// The Service that its label names.
-    pub(super) service: Option<Key>,
+pub struct CompactSlice {
+    pub(super) key: ObjectKey,
+    /// The owning Service, from the `kubernetes.io/service-name` label.
+    pub(super) service: Option<ObjectKey>,
     pub(super) address_type: Box<str>,
-    pub(super) ports: Box<[Port]>,
-    pub(super) endpoints: Box<[Endpoint]>,
+    pub(super) ports: Box<[SlicePort]>,
+    pub(super) endpoints: Box<[SliceEndpoint]>,
 }
 
-impl Object for Slice {
+impl KubeObject for CompactSlice {
     fn kind_name() -> Cow<'static, str> {
         "EndpointSlice".into()
     }
 
-    fn key(&self) -> Key {
+    fn key(&self) -> ObjectKey {
         self.key.clone()
     }
 
-    fn since(&self) -> Option<&Time> {
+    fn last_modified(&self) -> Option<&Time> {
         None
     }
 }
 
-impl Slice {
-    /// What Endpoints say, which are older than slices: one for each of their subsets.
-    pub(super) fn of_subsets(key: &Key, endpoints: &Endpoints) -> impl Iterator<Item = Self> {
+impl CompactSlice {
+    /// Converts a legacy Endpoints object into one slice per subset.
+    pub(super) fn from_endpoints(
+        key: &ObjectKey,
+        endpoints: &Endpoints,
+    ) -> impl Iterator<Item = Self> {
         let subsets = endpoints.subsets.iter().flatten();
         subsets.map(|subset| {
-            let ports = subset.ports.iter().flatten().map(|it| Port {
-                name: it.name.as_deref().map(Into::into),
-                protocol: it.protocol.as_deref().map(Into::into),
-                number: Some(it.port),
+            let ports = subset.ports.iter().flatten().map(|port| SlicePort {
+                name: port.name.as_deref().map(Into::into),
+                protocol: port.protocol.as_deref().map(Into::into),
+                number: Some(port.port),
             });
-            let endpoints = subset.addresses.iter().flatten().map(|it| Endpoint {
-                address: Some(it.ip.as_str().into()),
-                has_others: false,
-                condition: Some(Condition::Ready),
-                node: it.node_name.as_deref().map(Into::into),
-                hints: None,
-                name: (it.target_ref.as_ref())
-                    .and_then(|it| it.name.as_deref())
-                    .map(Into::into),
-            });
+            let endpoints = subset
+                .addresses
+                .iter()
+                .flatten()
+                .map(|address| SliceEndpoint {
+                    address: Some(address.ip.as_str().into()),
+                    has_extra_addresses: false,
+                    condition: Some(EndpointCondition::Ready),
+                    node: address.node_name.as_deref().map(Into::into),
+                    hints: None,
+                    pod_name: (address.target_ref.as_ref())
+                        .and_then(|target| target.name.as_deref())
+                        .map(Into::into),
+                });
             Self {
                 key: key.clone(),
                 service: None,
@@ -75,44 +82,44 @@ impl Slice {
     }
 }
 
-/// One of its ports.
+/// An entry of an EndpointSlice's `ports`.
 #[derive(Clone, Debug)]
-pub(super) struct Port {
+pub(super) struct SlicePort {
     pub(super) name: Option<Box<str>>,
     pub(super) protocol: Option<Box<str>>,
     pub(super) number: Option<i32>,
 }
 
-/// One of its endpoints.
+/// An entry of an EndpointSlice's `endpoints`.
 #[derive(Clone, Debug)]
-pub(super) struct Endpoint {
-    /// The first one of its addresses.
+pub(super) struct SliceEndpoint {
+    /// The first of the endpoint's addresses.
     pub(super) address: Option<Box<str>>,
-    /// Whether there are others, which have no meaning.
-    pub(super) has_others: bool,
-    /// `None`: not to be used at all.
-    pub(super) condition: Option<Condition>,
+    /// Whether the endpoint lists further addresses, which are ignored.
+    pub(super) has_extra_addresses: bool,
+    /// Whether the endpoint is ready or draining. `None` means that it must not receive traffic.
+    pub(super) condition: Option<EndpointCondition>,
     pub(super) node: Option<Arc<str>>,
-    /// Of its pod.
-    pub(super) name: Option<Box<str>>,
-    pub(super) hints: Option<Arc<Hints>>,
+    /// The name of the endpoint's pod, from `targetRef`.
+    pub(super) pod_name: Option<Box<str>>,
+    pub(super) hints: Option<Arc<TopologyHints>>,
 }
 
-impl From<EndpointSlice> for Slice {
+impl From<EndpointSlice> for CompactSlice {
     fn from(slice: EndpointSlice) -> Self {
-        let key = Key::of(&slice.metadata);
+        let key = ObjectKey::from_metadata(&slice.metadata);
         let labels = slice.metadata.labels.as_ref();
         let service = labels.and_then(|labels| labels.get(SERVICE_LABEL));
-        let ports = slice.ports.into_iter().flatten().map(|port| Port {
+        let ports = slice.ports.into_iter().flatten().map(|port| SlicePort {
             name: port.name.map(Into::into),
             protocol: port.protocol.map(Into::into),
             number: port.port,
         });
-        let mut last = Last::default();
+        let mut last = PreviousEndpoint::default();
         let endpoints = slice.endpoints.into_iter().flatten();
-        let endpoints = endpoints.map(|it| Endpoint::new(it, &mut last));
+        let endpoints = endpoints.map(|endpoint| SliceEndpoint::new(endpoint, &mut last));
         Self {
-            service: service.map(|name| Key {
+            service: service.map(|name| ObjectKey {
                 namespace: key.namespace.clone(),
                 name: name.clone(),
             }),
@@ -124,53 +131,60 @@ impl From<EndpointSlice> for Slice {
     }
 }
 
-/// What the endpoint before has: the next one often has the same.
+/// The node name and hints of the previous endpoint. Consecutive endpoints often have equal values
+/// and can share one allocation.
 #[derive(Default)]
-struct Last {
+struct PreviousEndpoint {
     node: Option<Arc<str>>,
-    hints: Option<Arc<Hints>>,
+    hints: Option<Arc<TopologyHints>>,
 }
 
-impl Endpoint {
-    fn new(endpoint: v1::Endpoint, last: &mut Last) -> Self {
+impl SliceEndpoint {
+    fn new(endpoint: v1::Endpoint, last: &mut PreviousEndpoint) -> Self {
         let name = endpoint.node_name.as_deref();
         if last.node.as_deref() != name {
             last.node = name.map(Arc::from);
         }
-        let hints = endpoint.hints.map(hints);
+        let hints = endpoint.hints.map(convert_hints);
         if last.hints.as_deref() != hints.as_ref() {
             last.hints = hints.map(Arc::new);
         }
         let mut addresses = endpoint.addresses.into_iter();
         Self {
             address: addresses.next().map(Into::into),
-            has_others: addresses.next().is_some(),
-            condition: condition(endpoint.conditions.as_ref()),
+            has_extra_addresses: addresses.next().is_some(),
+            condition: convert_conditions(endpoint.conditions.as_ref()),
             node: last.node.clone(),
             hints: last.hints.clone(),
-            name: endpoint.target_ref.and_then(|it| it.name).map(Into::into),
+            pod_name: endpoint
+                .target_ref
+                .and_then(|target| target.name)
+                .map(Into::into),
         }
     }
 }
 
-fn hints(hints: EndpointHints) -> Hints {
+fn convert_hints(hints: EndpointHints) -> TopologyHints {
     let nodes = hints.for_nodes.into_iter().flatten();
     let zones = hints.for_zones.into_iter().flatten();
-    Hints {
-        nodes: nodes.map(|it| it.name).collect(),
-        zones: zones.map(|it| it.name).collect(),
+    TopologyHints {
+        nodes: nodes.map(|node| node.name).collect(),
+        zones: zones.map(|zone| zone.name).collect(),
     }
 }
 
-/// What an endpoint's conditions allow (discovery/v1, EndpointConditions).
-fn condition(conditions: Option<&EndpointConditions>) -> Option<Condition> {
-    let ready = conditions.and_then(|it| it.ready).unwrap_or(true);
-    let serving = conditions.and_then(|it| it.serving).unwrap_or(true);
-    let terminating = conditions.and_then(|it| it.terminating).unwrap_or(false);
+/// Maps discovery/v1 `EndpointConditions` to ready or draining, or to `None` if the endpoint must
+/// not receive traffic.
+fn convert_conditions(conditions: Option<&EndpointConditions>) -> Option<EndpointCondition> {
+    let ready = conditions.and_then(|flags| flags.ready).unwrap_or(true);
+    let serving = conditions.and_then(|flags| flags.serving).unwrap_or(true);
+    let terminating = conditions
+        .and_then(|flags| flags.terminating)
+        .unwrap_or(false);
     if ready {
-        Some(Condition::Ready)
+        Some(EndpointCondition::Ready)
     } else if serving && terminating {
-        Some(Condition::Draining)
+        Some(EndpointCondition::Draining)
     } else {
         None
     }

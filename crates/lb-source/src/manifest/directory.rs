@@ -1,4 +1,4 @@
-//! A directory of manifests, read again and again: only the files that have changed are.
+//! Reloads a manifest directory incrementally, reading only the files that have changed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,68 +12,72 @@ use rayon::iter::{IntoParallelIterator, ParallelIterator};
 use sha2::{Digest, Sha256};
 
 use super::{
-    is_manifest_name, kubernetes, last_valid::Force, name, no_directory, no_files, outcome,
-    read_text, unreadable,
+    display_name, is_manifest_name, kubernetes, last_valid::LastValid, parse_objects,
+    report_unreadable_directory, report_unreadable_file, translate_objects, warn_no_manifests,
 };
-use crate::{Findings, Outcome, lease::is_written, stamp::Stamp, text::contents};
+use crate::{
+    Diagnostics, LoadResult, lease::is_open_for_writing, stamp::FileStamp, text::read_text_file,
+};
 
-/// For so long after a file was changed, what is missing in it or with it may come yet: it may be
-/// written in steps, or be replaced by one that is not there for a moment.
-pub(crate) const UNFINISHED: Duration = Duration::from_millis(500);
-/// Who has a file open and writes nothing for so long has finished it.
-pub(crate) const IDLE: Duration = Duration::from_secs(10);
+/// Grace period before objects that disappeared from a file, or with their file, are removed. A
+/// file may be written in several steps, or be missing briefly while it is replaced.
+pub(crate) const WRITE_GRACE_PERIOD: Duration = Duration::from_millis(500);
+/// Time without a write after which a file is considered complete, even if it is still open for
+/// writing.
+pub(crate) const WRITER_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A directory, and what its files said when they were read last.
+/// A manifest directory, with the cached contents of its files.
 #[derive(Debug)]
-pub(crate) struct Directory {
+pub(crate) struct ManifestDirectory {
     path: PathBuf,
-    /// The one file that is to be read, where it is no directory that was named.
-    only: Option<OsString>,
-    /// Of the directory itself, and of everything in it that could be a manifest.
-    seen: Listing,
-    /// By name.
-    files: BTreeMap<OsString, File>,
-    /// Files that may be without some of what they shall say, and until when.
-    unfinished: BTreeMap<OsString, Instant>,
-    services: kubernetes::Known,
-    force: Force,
+    /// The only file to read, if the user specified a file instead of a directory.
+    single_file: Option<OsString>,
+    /// The latest `stat` data of the directory and of every possible manifest in it.
+    listing: Listing,
+    /// The parsed files, keyed by file name.
+    files: BTreeMap<OsString, CachedFile>,
+    /// Files that may be only partially written, each with the end of its grace period.
+    grace_deadlines: BTreeMap<OsString, Instant>,
+    cache: kubernetes::TranslationCache,
+    last_valid: LastValid,
 }
 
-/// What may have changed in a directory.
+/// The files in a directory that may have changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Touched {
-    /// Anything.
+pub(crate) enum ChangedFiles {
+    /// Any file may have changed, so the directory must be listed again.
     All,
-    /// The files of these names.
-    Files(BTreeSet<OsString>),
+    /// Only the files with these names may have changed.
+    Only(BTreeSet<OsString>),
 }
 
-/// What `stat` says of the files of a directory, and of itself; nothing where it says nothing.
+/// The `stat` data of a directory and its manifest files. A stamp is `None` if `stat` failed.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Listing {
-    itself: Option<Stamp>,
-    files: BTreeMap<OsString, Option<Stamp>>,
+    dir_stamp: Option<FileStamp>,
+    files: BTreeMap<OsString, Option<FileStamp>>,
 }
 
-/// A file that could be read.
+/// The cached contents of a manifest file that was read successfully.
 #[derive(Debug)]
-struct File {
-    stamp: Stamp,
-    /// Whether another text may have come in its place without another stamp.
-    young: bool,
+struct CachedFile {
+    stamp: FileStamp,
+    /// Whether the file was read so soon after a write that a later write could have the same
+    /// timestamps.
+    was_recent: bool,
     digest: [u8; 32],
-    parsed: Parsed,
+    parsed: ParsedFile,
 }
 
-/// What a file says.
+/// The objects and diagnostics from parsing one manifest file.
 #[derive(Debug, Default)]
-struct Parsed {
+struct ParsedFile {
     objects: kubernetes::Objects,
-    findings: Findings,
+    diagnostics: Diagnostics,
 }
 
-impl Directory {
-    /// Nothing of it is read yet.
+impl ManifestDirectory {
+    /// Creates a loader for a manifest directory or a single file, without reading it yet.
     pub(crate) fn new(path: PathBuf) -> Self {
         let (path, only) = match (path.parent(), path.file_name()) {
             (Some(dir), Some(name)) if path.is_file() => (dir.to_owned(), Some(name.to_owned())),
@@ -81,157 +85,167 @@ impl Directory {
         };
         Self {
             path,
-            only,
-            seen: Listing::default(),
+            single_file: only,
+            listing: Listing::default(),
             files: BTreeMap::new(),
-            unfinished: BTreeMap::new(),
-            services: kubernetes::Known::default(),
-            force: Force::default(),
+            grace_deadlines: BTreeMap::new(),
+            cache: kubernetes::TranslationCache::default(),
+            last_valid: LastValid::default(),
         }
     }
 
-    /// Whether something has changed since it was looked at, or may have without showing it.
-    pub(crate) fn is_stale(&self) -> bool {
+    /// Returns whether the `stat` data has changed since the last scan, or a file must be reread
+    /// because its timestamps were too recent to trust.
+    pub(crate) fn may_have_changed(&self) -> bool {
         let now = SystemTime::now();
-        let settled = |file: &File| file.young && !file.stamp.is_young(now);
-        self.files.values().any(settled) || self.list().unwrap_or_default() != self.seen
+        let needs_reread = |file: &CachedFile| file.was_recent && !file.stamp.is_recent(now);
+        self.files.values().any(needs_reread)
+            || self.list_files().unwrap_or_default() != self.listing
     }
 
-    /// When it is to be looked at again though nothing is told of it.
-    pub(crate) fn next_look(&self) -> Option<Instant> {
-        self.unfinished.values().min().copied()
+    /// Returns the end of the earliest grace period, when a reload is due even without an event.
+    pub(crate) fn next_reload(&self) -> Option<Instant> {
+        self.grace_deadlines.values().min().copied()
     }
 
-    /// What it says now, if all of it is valid.
-    pub(crate) fn load(&mut self) -> Outcome {
-        self.said(&Touched::All)
+    /// Loads the current contents of the directory. Fails if any file or object is invalid.
+    pub(crate) fn load(&mut self) -> LoadResult {
+        self.load_strictly(&ChangedFiles::All)
     }
 
-    fn said(&mut self, touched: &Touched) -> Outcome {
-        let findings = self.look(touched, false).unwrap_or_else(|it| it);
-        let objects = self.files.values().map(|it| &it.parsed.objects);
-        outcome(objects, &mut self.services, findings)
+    fn load_strictly(&mut self, changes: &ChangedFiles) -> LoadResult {
+        let diagnostics = self
+            .scan_files(changes, false)
+            .unwrap_or_else(|errors| errors);
+        let objects = self.files.values().map(|file| &file.parsed.objects);
+        translate_objects(objects, &mut self.cache, diagnostics)
     }
 
-    /// What of it is valid, or was before, where nothing but this may have changed since it was asked
-    /// for last.
-    pub(crate) fn in_force(&mut self, touched: &Touched) -> Outcome {
-        let findings = match self.look(touched, true) {
-            Ok(findings) => findings,
-            Err(findings) => return findings.outcome(Default::default()),
+    /// Reloads the files in `changes` and returns the state to apply. Invalid objects fall back to
+    /// their last valid versions.
+    pub(crate) fn reload(&mut self, changes: &ChangedFiles) -> LoadResult {
+        let diagnostics = match self.scan_files(changes, true) {
+            Ok(diagnostics) => diagnostics,
+            Err(diagnostics) => return diagnostics.into_result(Default::default()),
         };
-        let objects = self.files.values().map(|it| &it.parsed.objects);
-        let objects = kubernetes::Objects::gathered(objects);
-        let names = self.unfinished.keys().filter_map(|it| it.to_str());
-        self.force
-            .outcome(objects, findings, &names.collect(), &mut self.services)
+        let objects = self.files.values().map(|file| &file.parsed.objects);
+        let objects = kubernetes::Objects::concat(objects);
+        let names = self.grace_deadlines.keys().filter_map(|name| name.to_str());
+        self.last_valid
+            .translate(objects, diagnostics, &names.collect(), &mut self.cache)
     }
 
-    /// Reads the files that have changed, with `waits` but those that are being written; gives what
-    /// there is to say of all.
+    /// Rereads the files that have changed, and returns the diagnostics of all files. With
+    /// `skip_open`, defers known files that are still open for writing.
     ///
     /// # Errors
-    /// What there is to say where the directory cannot be read.
-    fn look(&mut self, touched: &Touched, waits: bool) -> Result<Findings, Findings> {
-        let mut findings = Findings::default();
-        match touched {
-            Touched::Files(names) if self.seen.itself.is_some() => {
-                let names = names.iter().chain(self.unfinished.keys());
-                self.seen.look_at(&self.path, names);
+    ///
+    /// Returns the diagnostics as an error if the directory cannot be listed.
+    fn scan_files(
+        &mut self,
+        changes: &ChangedFiles,
+        skip_open: bool,
+    ) -> Result<Diagnostics, Diagnostics> {
+        let mut diagnostics = Diagnostics::default();
+        match changes {
+            ChangedFiles::Only(names) if self.listing.dir_stamp.is_some() => {
+                let names = names.iter().chain(self.grace_deadlines.keys());
+                self.listing.refresh(&self.path, names);
             }
             _ => {
-                // Where that fails nothing is known: it is to be listed again.
-                self.seen = Listing::default();
-                self.seen = self.list().map_err(|error| {
-                    no_directory(&self.path, &error, &mut findings);
-                    std::mem::take(&mut findings)
+                // Clear the listing first, so that a failure forces a full listing next time.
+                self.listing = Listing::default();
+                self.listing = self.list_files().map_err(|error| {
+                    report_unreadable_directory(&self.path, &error, &mut diagnostics);
+                    std::mem::take(&mut diagnostics)
                 })?;
             }
         }
-        if self.seen.files.is_empty() {
-            no_files(&self.path, &mut findings);
+        if self.listing.files.is_empty() {
+            warn_no_manifests(&self.path, &mut diagnostics);
         }
         let now = Instant::now();
-        self.unfinished.retain(|_, until| *until > now);
-        let until = now + UNFINISHED;
-        let (seen, unfinished) = (&self.seen, &mut self.unfinished);
+        self.grace_deadlines.retain(|_, until| *until > now);
+        let until = now + WRITE_GRACE_PERIOD;
+        let (listing, grace_deadlines) = (&self.listing, &mut self.grace_deadlines);
         self.files.retain(|name, _| {
-            let is_there = seen.files.contains_key(name);
-            if !is_there {
-                unfinished.insert(name.clone(), until);
+            let exists = listing.files.contains_key(name);
+            if !exists {
+                grace_deadlines.insert(name.clone(), until);
             }
-            is_there
+            exists
         });
         let mut changed = Vec::new();
-        for (name, stamp) in &self.seen.files {
-            let is_known = |it: &File| !it.young && Some(it.stamp) == *stamp;
-            if self.files.get(name).is_some_and(is_known) {
+        for (name, stamp) in &self.listing.files {
+            let is_unchanged = |file: &CachedFile| !file.was_recent && Some(file.stamp) == *stamp;
+            if self.files.get(name).is_some_and(is_unchanged) {
                 continue;
             }
             let path = self.path.join(name);
-            let waits = waits && self.files.contains_key(name);
-            let is_idle = stamp.is_some_and(|it| it.is_idle(IDLE));
-            if waits && !is_idle && is_written(&path) == Some(true) {
-                self.unfinished.insert(name.clone(), until);
+            let skip_open = skip_open && self.files.contains_key(name);
+            let is_idle = stamp.is_some_and(|stamp| stamp.is_idle_for(WRITER_IDLE_TIMEOUT));
+            if skip_open && !is_idle && is_open_for_writing(&path) == Some(true) {
+                self.grace_deadlines.insert(name.clone(), until);
                 continue;
             }
             changed.push((name, path, *stamp, self.files.remove(name)));
         }
-        let read = changed.into_par_iter().map(|(name, path, stamp, former)| {
-            let before = former
+        let results = changed.into_par_iter().map(|(name, path, stamp, cached)| {
+            let before = cached
                 .as_ref()
-                .map(|it| (it.stamp, it.parsed.objects.clone()));
-            let read = File::read(&path, stamp, former);
-            (name, path, before, read)
+                .map(|file| (file.stamp, file.parsed.objects.clone()));
+            let result = CachedFile::read(&path, stamp, cached);
+            (name, path, before, result)
         });
-        for (name, path, before, read) in read.collect::<Vec<_>>() {
-            match read {
+        for (name, path, before, result) in results.collect::<Vec<_>>() {
+            match result {
                 Ok(file) => {
-                    let shrinks = before.is_some_and(|(stamp, objects)| {
-                        stamp.is_same_file(&file.stamp) && file.parsed.objects.lack_some(&objects)
+                    let lost_objects = before.is_some_and(|(stamp, objects)| {
+                        stamp.is_same_inode(&file.stamp)
+                            && file.parsed.objects.is_missing_any_of(&objects)
                     });
-                    if shrinks {
-                        self.unfinished.insert(name.clone(), until);
+                    if lost_objects {
+                        self.grace_deadlines.insert(name.clone(), until);
                     }
                     self.files.insert(name.clone(), file);
                 }
-                Err(error) => unreadable(&path, &error, &mut findings),
+                Err(error) => report_unreadable_file(&path, &error, &mut diagnostics),
             }
         }
         for file in self.files.values() {
-            findings.add(&file.parsed.findings);
+            diagnostics.extend_from(&file.parsed.diagnostics);
         }
-        Ok(findings)
+        Ok(diagnostics)
     }
 
-    fn list(&self) -> io::Result<Listing> {
-        Listing::of(&self.path, self.only.as_deref())
+    fn list_files(&self) -> io::Result<Listing> {
+        Listing::read(&self.path, self.single_file.as_deref())
     }
 }
 
-impl Touched {
-    /// Adds what else may have changed.
-    pub(crate) fn add(&mut self, more: Self) {
+impl ChangedFiles {
+    /// Merges another set of changed files into this one.
+    pub(crate) fn merge(&mut self, more: Self) {
         match (self, more) {
-            (Self::Files(names), Self::Files(more)) => names.extend(more),
+            (Self::Only(names), Self::Only(more)) => names.extend(more),
             (all, Self::All) => *all = Self::All,
-            (Self::All, Self::Files(_)) => {}
+            (Self::All, Self::Only(_)) => {}
         }
     }
 }
 
-impl Default for Touched {
-    /// Nothing.
+impl Default for ChangedFiles {
+    /// Returns the empty set: no file has changed.
     fn default() -> Self {
-        Self::Files(BTreeSet::new())
+        Self::Only(BTreeSet::new())
     }
 }
 
 impl Listing {
-    /// Lists the files of a directory, or this one of them alone: its neighbours are no matter.
-    fn of(dir: &Path, only: Option<&OsStr>) -> io::Result<Self> {
-        // Before it is read: what comes meanwhile is a change.
-        let itself = Self::stamp(dir);
+    /// Lists the manifest files in `dir`, or just the file `only` if it is given.
+    fn read(dir: &Path, only: Option<&OsStr>) -> io::Result<Self> {
+        // Call `stat` before listing, so that a concurrent change is detected by the next poll.
+        let dir_stamp = Self::read_stamp(dir);
         let names = match only {
             Some(name) => vec![name.to_owned()],
             None => {
@@ -239,72 +253,81 @@ impl Listing {
                 names.collect::<io::Result<_>>()?
             }
         };
-        let read = |it: &&OsString| only.is_some() || is_manifest_name(Some(it));
+        let is_included = |name: &&OsString| only.is_some() || is_manifest_name(Some(name));
         let mut listing = Self::default();
-        listing.look_at(dir, names.iter().filter(read));
-        listing.itself = itself.filter(|_| only.is_none());
+        listing.refresh(dir, names.iter().filter(is_included));
+        listing.dir_stamp = dir_stamp.filter(|_| only.is_none());
         Ok(listing)
     }
 
-    /// Looks again at these files alone.
-    fn look_at<'a>(&mut self, dir: &Path, names: impl Iterator<Item = &'a OsString>) {
-        self.itself = Self::stamp(dir);
+    /// Refreshes the `stat` data of the directory and of the named files.
+    fn refresh<'a>(&mut self, dir: &Path, names: impl Iterator<Item = &'a OsString>) {
+        self.dir_stamp = Self::read_stamp(dir);
         for name in names {
-            match Self::file(dir, name) {
+            match Self::stat_file(dir, name) {
                 Some(stamp) => self.files.insert(name.clone(), stamp),
                 None => self.files.remove(name),
             };
         }
     }
 
-    fn stamp(path: &Path) -> Option<Stamp> {
-        fs::metadata(path).ok().map(|it| Stamp::of(&it))
+    fn read_stamp(path: &Path) -> Option<FileStamp> {
+        fs::metadata(path)
+            .ok()
+            .map(|stat| FileStamp::from_metadata(&stat))
     }
 
-    /// What `stat` says of a file; none where there is none of this name.
-    fn file(dir: &Path, name: &OsStr) -> Option<Option<Stamp>> {
+    /// Returns the `stat` data of a file: `None` if it is missing or a directory, and `Some(None)`
+    /// if it exists but `stat` fails, as for a dangling symlink.
+    fn stat_file(dir: &Path, name: &OsStr) -> Option<Option<FileStamp>> {
         let path = dir.join(name);
-        let facts = fs::metadata(&path).ok();
-        let gone = || {
+        let metadata = fs::metadata(&path).ok();
+        let is_missing = || {
             let error = fs::symlink_metadata(&path).err();
-            error.is_some_and(|it| it.kind() == io::ErrorKind::NotFound)
+            error.is_some_and(|error| error.kind() == io::ErrorKind::NotFound)
         };
-        match facts {
-            Some(facts) => (!facts.is_dir()).then(|| Some(Stamp::of(&facts))),
-            None => (!gone()).then_some(None),
+        match metadata {
+            Some(metadata) => {
+                (!metadata.is_dir()).then(|| Some(FileStamp::from_metadata(&metadata)))
+            }
+            None => (!is_missing()).then_some(None),
         }
     }
 }
 
-impl File {
-    /// What a file says that had this `stamp` a moment ago. It is not parsed again where it says
-    /// the same as `before`. A failure is not kept: the next look may succeed.
-    fn read(path: &Path, stamp: Option<Stamp>, before: Option<Self>) -> io::Result<Self> {
-        // Before it is read: what is written after this moment has another stamp, or finds
-        // the file young.
+impl CachedFile {
+    /// Reads a file whose `stat` data was just taken as `stamp`. Reuses the parse result of
+    /// `before` if the contents are unchanged. Errors are not cached, because the next read may
+    /// succeed.
+    fn read(path: &Path, stamp: Option<FileStamp>, before: Option<Self>) -> io::Result<Self> {
+        // Take the stamp before reading. A later write then changes the stamp, or the file is
+        // marked as recent and read again.
         let stamp = match stamp {
             Some(stamp) => stamp,
-            None => Stamp::of(&fs::metadata(path)?),
+            None => FileStamp::from_metadata(&fs::metadata(path)?),
         };
-        let young = stamp.is_young(SystemTime::now());
-        let text = contents(path)?;
+        let was_recent = stamp.is_recent(SystemTime::now());
+        let text = read_text_file(path)?;
         let digest = Sha256::digest(&text).into();
-        let same = before.filter(|it| it.digest == digest);
-        let parsed = same.map_or_else(|| Parsed::of(path, &text), |it| it.parsed);
+        let unchanged = before.filter(|file| file.digest == digest);
+        let parsed = unchanged.map_or_else(|| ParsedFile::parse(path, &text), |file| file.parsed);
         Ok(Self {
             stamp,
-            young,
+            was_recent,
             digest,
             parsed,
         })
     }
 }
 
-impl Parsed {
-    fn of(path: &Path, text: &str) -> Self {
+impl ParsedFile {
+    fn parse(path: &Path, text: &str) -> Self {
         let mut parsed = Self::default();
-        let Self { objects, findings } = &mut parsed;
-        read_text(&name(path), text, objects, findings);
+        let Self {
+            objects,
+            diagnostics,
+        } = &mut parsed;
+        parse_objects(&display_name(path), text, objects, diagnostics);
         parsed
     }
 }

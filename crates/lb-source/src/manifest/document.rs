@@ -1,4 +1,4 @@
-//! One YAML document of a manifest file: which kind it is, and what naru does with it.
+//! Parses one YAML document of a manifest file according to its `apiVersion` and `kind`.
 
 use std::sync::Arc;
 
@@ -6,158 +6,177 @@ use k8s_openapi::api::{core::v1::Secret, discovery::v1::EndpointSlice};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
-use super::suggest::{self, Path};
+use super::suggest::{self, FieldPath};
 use crate::{
-    About, Findings, Origin,
+    Diagnostics, ObjectReporter, Origin,
     documents::Document,
     gateway,
     kubernetes::{Objects, Sourced},
     metallb::{
         self,
-        legacy::{self, Legacy, Written},
+        legacy::{self, LegacyConfig, LegacyConfigText},
         password_secret,
     },
     yaml::{self, YamlError},
 };
 
-/// Reads one document into `objects`, with what is to be said about it.
-pub(crate) fn read(
+/// Parses one document into `objects`, and records its problems and warnings in `diagnostics`.
+pub(crate) fn parse_document(
     file: &Arc<str>,
     document: &Document<'_>,
     objects: &mut Objects,
-    findings: &mut Findings,
+    diagnostics: &mut Diagnostics,
 ) {
-    let raw = match yaml::parse_value(document.text, document.line) {
+    let raw = match yaml::parse_value(document.text, document.start_line) {
         Ok(raw) => raw,
         Err(_) if suggest::is_template(document.text) => {
-            return passed_over(file, TEMPLATE, findings);
+            return warn_ignored(file, TEMPLATE_WARNING, diagnostics);
         }
         Err(error) => {
-            let origin = Origin::line(file, error.line.unwrap_or(document.content));
-            return findings.problem(&origin, "", error.with_column(), "correct the YAML");
+            let origin = Origin::at_line(file, error.line.unwrap_or(document.content_line));
+            return diagnostics.add_problem(
+                &origin,
+                "",
+                error.message_with_column(),
+                "correct the YAML",
+            );
         }
     };
-    let object = Object {
+    let object = UntypedObject {
         file,
-        line: document.content,
-        body: Body::Text(document),
-        raw: &raw,
-        of_list: ("", ""),
+        line: document.content_line,
+        source: ObjectSource::Document(document),
+        json: &raw,
+        default_version_and_kind: ("", ""),
     };
-    object.read(objects, findings);
+    object.parse_by_kind(objects, diagnostics);
 }
 
-const TEMPLATE: &str = "ignored: it is a template; give Naru the rendered YAML, for example from \
+const TEMPLATE_WARNING: &str = "ignored: it is a template; give Naru the rendered YAML, for example from \
                         `helm template`";
-const NO_OBJECT: &str = "ignored: it is not a Kubernetes object";
+const NOT_AN_OBJECT_WARNING: &str = "ignored: it is not a Kubernetes object";
 
-/// Tells once of a file that it holds what is not for naru.
-fn passed_over(file: &Arc<str>, why: &str, findings: &mut Findings) {
-    findings.note(&Origin::line(file, 0), "", why);
+/// Warns that a file has content that Naru ignores. The warning has no line number, so it appears
+/// once per file.
+fn warn_ignored(file: &Arc<str>, message: &str, diagnostics: &mut Diagnostics) {
+    diagnostics.warn(&Origin::at_line(file, 0), "", message);
 }
 
-/// One Kubernetes object, its kind still unknown.
-struct Object<'a> {
+/// A Kubernetes object as untyped JSON, before it is parsed according to its kind.
+struct UntypedObject<'a> {
     file: &'a Arc<str>,
-    /// Line of the file on which it begins.
+    /// The line of the file on which the object starts.
     line: u64,
-    body: Body<'a>,
-    raw: &'a Value,
-    /// The apiVersion and kind that it has by the List that it is in.
-    of_list: (&'a str, &'a str),
+    source: ObjectSource<'a>,
+    json: &'a Value,
+    /// The default `apiVersion` and `kind`, inherited from an enclosing typed list such as
+    /// `ServiceList`.
+    default_version_and_kind: (&'a str, &'a str),
 }
 
-/// Where the typed object is read from.
+/// The part of a manifest that an object was read from, which determines how precise error lines
+/// are.
 #[derive(Clone, Copy)]
-enum Body<'a> {
-    /// A whole document: errors know their line.
-    Text(&'a Document<'a>),
-    /// An item of a List: errors carry the line of the item.
-    Item,
+enum ObjectSource<'a> {
+    /// A whole YAML document. Errors have their exact line.
+    Document(&'a Document<'a>),
+    /// An item of a List. Errors have the line on which the item starts.
+    ListItem,
 }
 
-impl Object<'_> {
-    fn read(&self, objects: &mut Objects, findings: &mut Findings) {
-        let origin = Origin::line(self.file, self.line);
+impl UntypedObject<'_> {
+    fn parse_by_kind(&self, objects: &mut Objects, diagnostics: &mut Diagnostics) {
+        let origin = Origin::at_line(self.file, self.line);
         let text =
-            |name: &str, otherwise| self.raw.get(name).map_or(Some(otherwise), Value::as_str);
-        let version = text("apiVersion", self.of_list.0).unwrap_or_default();
-        let kind = text("kind", self.of_list.1).unwrap_or_default();
+            |name: &str, otherwise| self.json.get(name).map_or(Some(otherwise), Value::as_str);
+        let version = text("apiVersion", self.default_version_and_kind.0).unwrap_or_default();
+        let kind = text("kind", self.default_version_and_kind.1).unwrap_or_default();
         if version.is_empty() && kind.is_empty() {
-            return passed_over(self.file, NO_OBJECT, findings);
+            return warn_ignored(self.file, NOT_AN_OBJECT_WARNING, diagnostics);
         }
         if version.is_empty() || kind.is_empty() {
-            let what = "this is not a Kubernetes object: it lacks apiVersion or kind";
+            let message = "this is not a Kubernetes object: it lacks apiVersion or kind";
             let remedy = "write both, as in `apiVersion: v1` and `kind: Service`, or remove it";
-            return findings.problem(&origin, "", what, remedy);
+            return diagnostics.add_problem(&origin, "", message, remedy);
         }
-        let name = format!("{kind} {}", self.name());
+        let name = format!("{kind} {}", self.qualified_name());
         if suggest::is_template(&name) {
-            return passed_over(self.file, TEMPLATE, findings);
+            return warn_ignored(self.file, TEMPLATE_WARNING, diagnostics);
         }
-        let about = &mut findings.about(&origin, &name);
+        let reporter = &mut diagnostics.reporter_for(&origin, &name);
         let group = version.split_once('/').map(|(group, _)| group);
         match (version, kind) {
-            ("v1", "Service") => objects.services.extend(self.take(about)),
-            ("v1", "Endpoints") => objects.endpoints.extend(self.take(about)),
+            ("v1", "Service") => objects.services.extend(self.deserialize(reporter)),
+            ("v1", "Endpoints") => objects.endpoints.extend(self.deserialize(reporter)),
             ("discovery.k8s.io/v1", "EndpointSlice") => {
-                let slice = self.take_as(about, |it: EndpointSlice| it.into());
+                let slice = self.deserialize_with(reporter, |slice: EndpointSlice| slice.into());
                 objects.slices.extend(slice);
             }
-            (_, "EndpointSlice") if group == Some("discovery.k8s.io") => about.problem(
+            (_, "EndpointSlice") if group == Some("discovery.k8s.io") => reporter.add_problem(
                 format!("Kubernetes no longer serves apiVersion {version}"),
                 "write discovery.k8s.io/v1",
             ),
-            (_, kind) if kind.ends_with("List") && self.raw.get("items").is_some() => {
-                self.items((version, kind), objects, findings);
+            (_, kind) if kind.ends_with("List") && self.json.get("items").is_some() => {
+                self.parse_list_items((version, kind), objects, diagnostics);
             }
-            ("v1", "Node") => objects.nodes.extend(self.take(about)),
-            ("v1", "Namespace") => objects.namespaces.extend(self.take(about)),
-            ("v1", "ConfigMap") if self.is_legacy() => self.convert(&name, objects, findings),
-            ("v1", "Secret") if self.raw["type"] == password_secret::TYPE => {
-                let credential = self.take_as(about, |it: Secret| it.into());
+            ("v1", "Node") => objects.nodes.extend(self.deserialize(reporter)),
+            ("v1", "Namespace") => objects.namespaces.extend(self.deserialize(reporter)),
+            ("v1", "ConfigMap") if self.is_legacy_config_map() => {
+                self.parse_legacy_config_map(&name, objects, diagnostics)
+            }
+            ("v1", "Secret") if self.json["type"] == password_secret::SECRET_TYPE => {
+                let credential = self.deserialize_with(reporter, |secret: Secret| secret.into());
                 objects.credentials.extend(credential);
             }
-            ("metallb.io/v1beta1", "IPAddressPool") => objects.pools.extend(self.take(about)),
-            ("metallb.io/v1beta1", "L2Advertisement") => {
-                objects.advertisements.extend(self.take(about));
+            ("metallb.io/v1beta1", "IPAddressPool") => {
+                objects.pools.extend(self.deserialize(reporter))
             }
-            ("metallb.io/v1beta1", "AddressPool") => about.problem(
+            ("metallb.io/v1beta1", "L2Advertisement") => {
+                objects.l2_advertisements.extend(self.deserialize(reporter));
+            }
+            ("metallb.io/v1beta1", "AddressPool") => reporter.add_problem(
                 "MetalLB no longer serves this kind",
                 "write an IPAddressPool and an L2Advertisement",
             ),
             _ if group == Some(gateway::types::GROUP) => match kind {
-                "GatewayClass" => objects.classes.extend(self.take(about)),
-                "Gateway" => objects.gateways.extend(self.take(about)),
-                "TCPRoute" => objects.tcp_routes.extend(self.take(about)),
-                "UDPRoute" => objects.udp_routes.extend(self.take(about)),
-                "ReferenceGrant" => objects.grants.extend(self.take(about)),
-                _ => self.unknown((version, kind), about),
+                "GatewayClass" => objects.gateway_classes.extend(self.deserialize(reporter)),
+                "Gateway" => objects.gateways.extend(self.deserialize(reporter)),
+                "TCPRoute" => objects.tcp_routes.extend(self.deserialize(reporter)),
+                "UDPRoute" => objects.udp_routes.extend(self.deserialize(reporter)),
+                "ReferenceGrant" => objects.reference_grants.extend(self.deserialize(reporter)),
+                _ => self.report_unknown_kind((version, kind), reporter),
             },
-            _ if group != Some("metallb.io") => self.unknown((version, kind), about),
-            (_, "IPAddressPool" | "L2Advertisement") => about.problem(
+            _ if group != Some("metallb.io") => self.report_unknown_kind((version, kind), reporter),
+            (_, "IPAddressPool" | "L2Advertisement") => reporter.add_problem(
                 format!("apiVersion {version} of this kind is unknown"),
                 "write metallb.io/v1beta1",
             ),
-            (_, "BGPPeer") => objects.peers.extend(self.take(about)),
-            (_, "BGPAdvertisement") => objects.routes.extend(self.take(about)),
-            (_, "Community") => objects.communities.extend(self.take(about)),
-            (_, "BFDProfile") => objects.profiles.extend(self.take(about)),
-            _ => self.unknown((version, kind), about),
+            (_, "BGPPeer") => objects.bgp_peers.extend(self.deserialize(reporter)),
+            (_, "BGPAdvertisement") => objects
+                .bgp_advertisements
+                .extend(self.deserialize(reporter)),
+            (_, "Community") => objects.communities.extend(self.deserialize(reporter)),
+            (_, "BFDProfile") => objects.bfd_profiles.extend(self.deserialize(reporter)),
+            _ => self.report_unknown_kind((version, kind), reporter),
         }
     }
 
-    /// Tells of an object that is not for naru, or that would be if it were spelt otherwise.
-    fn unknown(&self, (version, kind): (&str, &str), about: &mut About<'_>) {
-        if let Some((known, meant)) = suggest::kind(version, kind) {
-            return about.problem(
+    /// Warns about a kind that Naru does not use, or reports an error if it looks like a misspelled
+    /// known kind.
+    fn report_unknown_kind(
+        &self,
+        (version, kind): (&str, &str),
+        reporter: &mut ObjectReporter<'_>,
+    ) {
+        if let Some((known_version, known_kind)) = suggest::suggest_kind(version, kind) {
+            return reporter.add_problem(
                 format!("Kubernetes has no kind `{kind}` of apiVersion `{version}`"),
-                format!("write `apiVersion: {known}` and `kind: {meant}`"),
+                format!("write `apiVersion: {known_version}` and `kind: {known_kind}`"),
             );
         }
-        let text = self.raw.pointer("/data/config").and_then(Value::as_str);
-        let is_of_metallb = text.is_some_and(|it| it.contains("address-pools:"));
-        about.note(match kind == "ConfigMap" && is_of_metallb {
+        let text = self.json.pointer("/data/config").and_then(Value::as_str);
+        let is_metallb_config = text.is_some_and(|text| text.contains("address-pools:"));
+        reporter.warn(match kind == "ConfigMap" && is_metallb_config {
             true => {
                 "ignored: naru reads MetalLB's configuration only from the ConfigMap \
                  metallb-system/config"
@@ -166,146 +185,171 @@ impl Object<'_> {
         });
     }
 
-    /// `namespace/name`, as far as the object says so.
-    fn name(&self) -> String {
-        let of = |key: &str| self.raw.get("metadata")?.get(key)?.as_str();
-        let (namespace, name) = (of("namespace"), of("name"));
+    /// Returns `namespace/name`. A missing namespace becomes `default`, and a missing name `?`.
+    fn qualified_name(&self) -> String {
+        let field = |key: &str| self.json.get("metadata")?.get(key)?.as_str();
+        let (namespace, name) = (field("namespace"), field("name"));
         format!("{}/{}", namespace.unwrap_or("default"), name.unwrap_or("?"))
     }
 
-    /// Whether it is the ConfigMap that MetalLB was configured by.
-    fn is_legacy(&self) -> bool {
-        self.name() == format!("{}/{}", metallb::NAMESPACE, legacy::CONFIG_MAP)
+    /// Returns whether the object has the namespace and name of MetalLB's legacy ConfigMap.
+    fn is_legacy_config_map(&self) -> bool {
+        self.qualified_name() == format!("{}/{}", metallb::NAMESPACE, legacy::CONFIG_MAP_NAME)
     }
 
-    /// Reads a legacy ConfigMap as the objects that it stands for.
-    fn convert(&self, name: &str, objects: &mut Objects, findings: &mut Findings) {
+    /// Converts MetalLB's legacy ConfigMap into the equivalent pools, peers and advertisements.
+    fn parse_legacy_config_map(
+        &self,
+        name: &str,
+        objects: &mut Objects,
+        diagnostics: &mut Diagnostics,
+    ) {
         let json;
-        let text = match self.body {
-            Body::Text(document) => (document.text, document.line),
-            Body::Item => {
-                // Its lines are lost; all of it is at the item's.
-                json = self.raw.to_string();
+        let text = match self.source {
+            ObjectSource::Document(document) => (document.text, document.start_line),
+            ObjectSource::ListItem => {
+                // A List item has no source text, so all diagnostics point to its first line.
+                json = self.json.to_string();
                 (json.as_str(), self.line)
             }
         };
-        let written = Written::in_config_map(self.file, name, text, findings);
-        objects.legacy.extend(written.map(|it| {
-            let (origin, object) = (Origin::line(self.file, self.line), Legacy::of(&it));
+        let config = LegacyConfigText::from_config_map(self.file, name, text, diagnostics);
+        objects.legacy_configs.extend(config.map(|config| {
+            let (origin, object) = (
+                Origin::at_line(self.file, self.line),
+                LegacyConfig::from_text(&config),
+            );
             Arc::new(Sourced { origin, object })
         }));
     }
 
-    /// Reads the object as what it says that it is.
-    fn take<T: DeserializeOwned + Serialize>(
+    /// Deserializes the object as type `T`. Reports errors and unknown fields.
+    fn deserialize<T: DeserializeOwned + Serialize>(
         &self,
-        about: &mut About<'_>,
+        reporter: &mut ObjectReporter<'_>,
     ) -> Option<Arc<Sourced<T>>> {
-        self.take_as(about, |it| it)
+        self.deserialize_with(reporter, |object| object)
     }
 
-    /// The same, to be kept in another form.
-    fn take_as<K: DeserializeOwned + Serialize, T>(
+    /// Deserializes the object as type `K`, and converts it to its stored form `T`.
+    fn deserialize_with<K: DeserializeOwned + Serialize, T>(
         &self,
-        about: &mut About<'_>,
-        keep: fn(K) -> T,
+        reporter: &mut ObjectReporter<'_>,
+        convert: fn(K) -> T,
     ) -> Option<Arc<Sourced<T>>> {
-        if let Some((path, text)) = suggest::quoted(self.raw, Path::Top) {
-            let origin = Origin::line(self.file, self.line_with(&text));
-            let what = format!("`{path}` has typographic quotes: {text}");
-            about
-                .at(&origin)
-                .problem(what, "write straight quotes, or none");
+        if let Some((path, text)) = suggest::find_typographic_quotes(self.json, FieldPath::Root) {
+            let origin = Origin::at_line(self.file, self.find_line(&text));
+            let message = format!("`{path}` has typographic quotes: {text}");
+            reporter
+                .with_origin(&origin)
+                .add_problem(message, "write straight quotes, or none");
             return None;
         }
-        let mut raw = self.raw.clone();
-        yaml::fill_empty(&mut raw);
-        let parsed = K::deserialize(raw).or_else(|error| match self.body {
-            // Once more, for the line of the fault, and for what is wrong in a value alone: a
-            // number where a text is wanted, say.
-            Body::Text(document) => yaml::parse_public(document.text, document.line),
-            Body::Item => Err(YamlError {
+        let mut raw = self.json.clone();
+        yaml::replace_nulls_in_string_maps(&mut raw);
+        let parsed = K::deserialize(raw).or_else(|error| match self.source {
+            // Parse again from the text. That gives the line of the error, and accepts values that
+            // fail only as JSON, such as a number where a string is expected.
+            ObjectSource::Document(document) => {
+                yaml::parse_with_snippet(document.text, document.start_line)
+            }
+            ObjectSource::ListItem => Err(YamlError {
                 line: None,
                 column: None,
-                what: error.to_string(),
+                message: error.to_string(),
             }),
         });
         let object = match parsed {
             Ok(object) => object,
             Err(error) => {
-                let origin = Origin::line(self.file, error.line.unwrap_or(self.line));
+                let origin = Origin::at_line(self.file, error.line.unwrap_or(self.line));
                 let remedy = "`kubectl explain` lists the fields of this kind";
-                about.at(&origin).problem(error.what, remedy);
+                reporter
+                    .with_origin(&origin)
+                    .add_problem(error.message, remedy);
                 return None;
             }
         };
-        if let Ok(understood) = serde_json::to_value(&object) {
-            unknown_fields(self.raw, &understood, Path::Top, about);
+        if let Ok(round_tripped) = serde_json::to_value(&object) {
+            warn_unknown_fields(self.json, &round_tripped, FieldPath::Root, reporter);
         }
-        let (origin, object) = (Origin::line(self.file, self.line), keep(object));
+        let (origin, object) = (Origin::at_line(self.file, self.line), convert(object));
         Some(Arc::new(Sourced { origin, object }))
     }
 
-    /// The line that a text stands on.
-    fn line_with(&self, text: &str) -> u64 {
-        let Body::Text(document) = self.body else {
+    /// Returns the line of the first occurrence of `text`, or the object's first line for a List
+    /// item.
+    fn find_line(&self, text: &str) -> u64 {
+        let ObjectSource::Document(document) = self.source else {
             return self.line;
         };
         let before = document.text.split(text).next().unwrap_or_default();
-        document.line + before.matches('\n').count() as u64
+        document.start_line + before.matches('\n').count() as u64
     }
 
-    /// Reads the items of a List of this apiVersion and kind. Those of a `ServiceList`, as the API
-    /// server answers, do not say what they are.
-    fn items(&self, (version, kind): (&str, &str), objects: &mut Objects, findings: &mut Findings) {
-        let Body::Text(document) = self.body else {
-            let origin = Origin::line(self.file, self.line);
-            let what = "a List contains another List";
-            return findings.problem(&origin, "", what, "list the objects themselves");
+    /// Parses the items of a List. Items of a typed list such as `ServiceList`, as the API server
+    /// returns it, inherit their `apiVersion` and `kind` from the list.
+    fn parse_list_items(
+        &self,
+        (version, kind): (&str, &str),
+        objects: &mut Objects,
+        diagnostics: &mut Diagnostics,
+    ) {
+        let ObjectSource::Document(document) = self.source else {
+            let origin = Origin::at_line(self.file, self.line);
+            let message = "a List contains another List";
+            return diagnostics.add_problem(&origin, "", message, "list the objects themselves");
         };
-        let Some(Value::Array(items)) = self.raw.get("items") else {
-            let origin = Origin::line(self.file, self.line);
-            let what = "`items` is not a list";
-            return findings.problem(&origin, "", what, "make it a list of objects");
+        let Some(Value::Array(items)) = self.json.get("items") else {
+            let origin = Origin::at_line(self.file, self.line);
+            let message = "`items` is not a list";
+            return diagnostics.add_problem(&origin, "", message, "make it a list of objects");
         };
-        let of_list = match kind.strip_suffix("List") {
+        let item_defaults = match kind.strip_suffix("List") {
             Some(kind) if !kind.is_empty() => (version, kind),
             _ => ("", ""),
         };
-        let mut lines = yaml::lines_of_items(document.text, document.line).into_iter();
+        let mut lines = yaml::list_item_lines(document.text, document.start_line).into_iter();
         for raw in items {
-            let object = Object {
+            let object = UntypedObject {
                 file: self.file,
-                line: lines.next().unwrap_or(document.content),
-                body: Body::Item,
-                raw,
-                of_list,
+                line: lines.next().unwrap_or(document.content_line),
+                source: ObjectSource::ListItem,
+                json: raw,
+                default_version_and_kind: item_defaults,
             };
-            object.read(objects, findings);
+            object.parse_by_kind(objects, diagnostics);
         }
     }
 }
 
-/// Tells of what stands in `raw` and was not kept when it was read as its type.
+/// Warns about fields of `raw` that were dropped during deserialization.
 ///
-/// A misspelt field is dropped silently otherwise, and its author wonders.
-fn unknown_fields(raw: &Value, understood: &Value, path: Path<'_>, about: &mut About<'_>) {
-    match (raw, understood) {
-        (Value::Object(raw), Value::Object(understood)) => {
+/// Otherwise a misspelled field would be ignored silently.
+fn warn_unknown_fields(
+    raw: &Value,
+    round_tripped: &Value,
+    path: FieldPath<'_>,
+    reporter: &mut ObjectReporter<'_>,
+) {
+    match (raw, round_tripped) {
+        (Value::Object(raw), Value::Object(round_tripped)) => {
             for (key, value) in raw {
-                let path = Path::Field(&path, key);
-                match understood.get(key) {
-                    Some(understood) => unknown_fields(value, understood, path, about),
+                let path = FieldPath::Field(&path, key);
+                match round_tripped.get(key) {
+                    Some(round_tripped) => {
+                        warn_unknown_fields(value, round_tripped, path, reporter)
+                    }
                     None if value.is_null() => {}
-                    None => about.note(format!(
+                    None => reporter.warn(format!(
                         "`{path}` is not a field of this kind, and is ignored"
                     )),
                 }
             }
         }
-        (Value::Array(raw), Value::Array(understood)) => {
-            for (i, (value, understood)) in raw.iter().zip(understood).enumerate() {
-                unknown_fields(value, understood, Path::Item(&path, i), about);
+        (Value::Array(raw), Value::Array(round_tripped)) => {
+            for (i, (value, round_tripped)) in raw.iter().zip(round_tripped).enumerate() {
+                warn_unknown_fields(value, round_tripped, FieldPath::Item(&path, i), reporter);
             }
         }
         _ => {}

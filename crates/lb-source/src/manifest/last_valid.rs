@@ -1,86 +1,98 @@
-//! What is in force of a directory: one object that is not valid costs no other one.
+//! Substitutes last valid versions for invalid manifest objects, so that one invalid object does
+//! not affect the others.
 
 use std::collections::BTreeSet;
 
 use crate::{
-    Findings, Note, Origin, Outcome, Problem, Rejected,
-    cluster::store::Kept,
-    kubernetes::{self, Known, Objects, Terms},
+    Diagnostics, LoadResult, Origin, Problem, RejectedSource, Warning,
+    cluster::store::ObjectStore,
+    kubernetes::{self, Objects, TranslateOptions, TranslationCache},
 };
 
-/// What the objects were, for those that are not valid now.
+/// The last valid versions of a directory's objects, used as fallbacks for invalid ones.
 #[derive(Debug, Default)]
-pub(super) struct Force {
-    /// Those that counted the last time.
-    last: Objects,
-    /// What each object counts as, while some do not as they are.
-    kept: Option<Box<Kept>>,
+pub(super) struct LastValid {
+    /// The objects used in the last successful translation.
+    objects: Objects,
+    /// The store that selects a fallback for each invalid object. `None` while all objects are
+    /// valid.
+    fallback_store: Option<Box<ObjectStore>>,
 }
 
-impl Force {
-    /// What `objects` come to, those that are valid: the others count as they did before. So do those
-    /// that are missing while the text of their file is `unfinished`, or cannot be read.
+impl LastValid {
+    /// Translates `objects`, using the last valid version of each invalid object. Also retains
+    /// missing objects whose file is unreadable or listed in `unfinished`.
     ///
     /// # Errors
-    /// Where nothing can be read, and nothing could be before.
-    pub(super) fn outcome(
+    ///
+    /// Fails if there are problems and no object is usable, either now or from an earlier load.
+    pub(super) fn translate(
         &mut self,
         mut objects: Objects,
-        mut findings: Findings,
+        mut diagnostics: Diagnostics,
         unfinished: &BTreeSet<&str>,
-        known: &mut Known,
-    ) -> Outcome {
-        let problems = std::mem::take(&mut findings.problems);
+        cache: &mut TranslationCache,
+    ) -> LoadResult {
+        let problems = std::mem::take(&mut diagnostics.problems);
         if !(problems.is_empty() && unfinished.is_empty()) {
-            let nameless = problems.iter().filter(|it| it.object.is_empty());
-            let unreadable: BTreeSet<&str> = nameless.filter_map(|it| file(&it.origin)).collect();
-            let stays = |origin: &Origin, label: &str| {
-                let of = |files: &BTreeSet<&str>| file(origin).is_some_and(|it| files.contains(it));
-                of(unfinished) || of(&unreadable) || problems.iter().any(|it| it.object == label)
+            let file_problems = problems.iter().filter(|problem| problem.object.is_empty());
+            let unreadable: BTreeSet<&str> = file_problems
+                .filter_map(|problem| origin_file_name(&problem.origin))
+                .collect();
+            let should_restore = |origin: &Origin, label: &str| {
+                let is_in = |files: &BTreeSet<&str>| {
+                    origin_file_name(origin).is_some_and(|name| files.contains(name))
+                };
+                is_in(unfinished)
+                    || is_in(&unreadable)
+                    || problems.iter().any(|problem| problem.object == label)
             };
-            objects.keep(&self.last, &stays);
+            objects.restore_missing(&self.objects, &should_restore);
         }
-        if !problems.is_empty() && !Objects::default().lack_some(&objects) {
-            return Err(Rejected { problems });
+        if !problems.is_empty() && !Objects::default().is_missing_any_of(&objects) {
+            return Err(RejectedSource { problems });
         }
-        findings.notes.extend(problems.into_iter().map(refused));
-        let loaded = match kubernetes::translate(objects.clone(), &Terms::default(), known) {
-            Ok(loaded) => {
-                self.last = objects;
-                self.kept = None;
-                loaded
-            }
-            Err(_) => {
-                let kept = self.kept.get_or_insert_with(|| {
-                    let mut kept = Kept::new(Terms::default());
-                    kept.read(&self.last);
-                    kept.settle();
-                    Box::new(kept)
-                });
-                findings.notes.extend(kept.read(&objects));
-                let loaded = kept.outcome(known)?;
-                self.last = kept.in_force();
-                loaded
-            }
-        };
-        findings.notes.extend(loaded.notes);
-        findings.outcome(loaded.desired)
+        diagnostics
+            .warnings
+            .extend(problems.into_iter().map(to_rejection_warning));
+        let loaded =
+            match kubernetes::translate(objects.clone(), &TranslateOptions::default(), cache) {
+                Ok(loaded) => {
+                    self.objects = objects;
+                    self.fallback_store = None;
+                    loaded
+                }
+                Err(_) => {
+                    let store = self.fallback_store.get_or_insert_with(|| {
+                        let mut store = ObjectStore::new(TranslateOptions::default());
+                        store.replace_all(&self.objects);
+                        store.mark_all_valid();
+                        Box::new(store)
+                    });
+                    diagnostics.warnings.extend(store.replace_all(&objects));
+                    let loaded = store.translate(cache)?;
+                    self.objects = store.effective_objects();
+                    loaded
+                }
+            };
+        diagnostics.warnings.extend(loaded.warnings);
+        diagnostics.into_result(loaded.desired)
     }
 }
 
-fn file(origin: &Origin) -> Option<&str> {
+fn origin_file_name(origin: &Origin) -> Option<&str> {
     match origin {
         Origin::File { file, .. } => Some(file),
         Origin::Cluster | Origin::CommandLine => None,
     }
 }
 
-fn refused(problem: Problem) -> Note {
-    let (what, remedy) = (problem.what, problem.remedy);
-    Note {
+fn to_rejection_warning(problem: Problem) -> Warning {
+    let (message, remedy) = (problem.message, problem.remedy);
+    Warning {
         origin: problem.origin,
         object: problem.object,
-        what: format!("{what}; {remedy}; Naru keeps using the last valid version"),
-        refused: true,
+        message: format!("{message}; {remedy}; Naru keeps using the last valid version"),
+        object_rejected: true,
     }
 }

@@ -1,9 +1,8 @@
-//! A directory of ordinary Kubernetes YAML.
+//! Loads a directory of Kubernetes manifests.
 //!
-//! Files are those that end in `.yaml`, `.yml` or `.json` and are not hidden;
-//! directories below are not entered. Symbolic links are followed, so a mounted
-//! ConfigMap (`web.yaml → ..data/web.yaml`, `..data → ..2026_01_01`) reads as the
-//! files it shows.
+//! Reads all files that end in `.yaml`, `.yml` or `.json` and are not hidden. Subdirectories are
+//! not searched. Symbolic links are followed, so a mounted ConfigMap (`web.yaml → ..data/web.yaml`,
+//! `..data → ..2026_01_01`) is read like ordinary files.
 
 mod directory;
 pub(crate) mod document;
@@ -12,104 +11,115 @@ mod suggest;
 
 use std::{borrow::Cow, ffi::OsStr, io, path::Path, sync::Arc};
 
-use lb_model::Desired;
+use lb_model::DesiredState;
 
-pub(crate) use self::directory::{Directory, IDLE, Touched, UNFINISHED};
-use super::{Findings, Origin, Outcome, documents, kubernetes};
+pub(crate) use self::directory::{
+    ChangedFiles, ManifestDirectory, WRITE_GRACE_PERIOD, WRITER_IDLE_TIMEOUT,
+};
+use super::{Diagnostics, LoadResult, Origin, documents, kubernetes};
 
-/// Reads all manifests in `dir`, or the file that it is.
-pub fn load(dir: &Path) -> Outcome {
-    Directory::new(dir.to_owned()).load()
+/// Loads all manifests in the directory `dir`, or a single manifest if `dir` is a file.
+pub fn load(dir: &Path) -> LoadResult {
+    ManifestDirectory::new(dir.to_owned()).load()
 }
 
-/// Reads one manifest file of this name and text, as if it were alone in its directory.
-pub fn parse(file: &str, text: &str) -> Outcome {
-    let mut findings = Findings::default();
+/// Parses and translates `text` as a single manifest. `file` is the file name used in diagnostics.
+pub fn parse(file: &str, text: &str) -> LoadResult {
+    let mut diagnostics = Diagnostics::default();
     let mut objects = kubernetes::Objects::default();
-    read_text(file, text, &mut objects, &mut findings);
+    parse_objects(file, text, &mut objects, &mut diagnostics);
     let all = std::iter::once(&objects);
-    outcome(all, &mut kubernetes::Known::default(), findings)
+    translate_objects(
+        all,
+        &mut kubernetes::TranslationCache::default(),
+        diagnostics,
+    )
 }
 
-fn outcome<'a>(
+fn translate_objects<'a>(
     objects: impl Iterator<Item = &'a kubernetes::Objects>,
-    services: &mut kubernetes::Known,
-    mut findings: Findings,
-) -> Outcome {
-    let objects = kubernetes::Objects::gathered(objects);
-    match kubernetes::translate(objects, &kubernetes::Terms::default(), services) {
+    cache: &mut kubernetes::TranslationCache,
+    mut diagnostics: Diagnostics,
+) -> LoadResult {
+    let objects = kubernetes::Objects::concat(objects);
+    match kubernetes::translate(objects, &kubernetes::TranslateOptions::default(), cache) {
         Ok(loaded) => {
-            findings.notes.extend(loaded.notes);
-            findings.outcome(loaded.desired)
+            diagnostics.warnings.extend(loaded.warnings);
+            diagnostics.into_result(loaded.desired)
         }
         Err(rejected) => {
-            findings.problems.extend(rejected.problems);
-            findings.outcome(Desired::default())
+            diagnostics.problems.extend(rejected.problems);
+            diagnostics.into_result(DesiredState::default())
         }
     }
 }
 
-/// Parses the text of one manifest file; what was refused is in the findings.
-pub(crate) fn read_text(
+/// Parses the text of a manifest file into `objects`, and records errors in `diagnostics`.
+pub(crate) fn parse_objects(
     file: &str,
     text: &str,
     objects: &mut kubernetes::Objects,
-    findings: &mut Findings,
+    diagnostics: &mut Diagnostics,
 ) {
     let file: Arc<str> = Arc::from(file);
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     if text.trim().is_empty() {
-        // A writer that truncates first leaves the file like this for a moment.
-        // Taking it for "no services" would take them out of force.
-        findings.problem(
-            &Origin::line(&file, 0),
+        // A writer that truncates the file first leaves it empty for a moment. Treating that as
+        // valid would remove its services.
+        diagnostics.add_problem(
+            &Origin::at_line(&file, 0),
             "",
             "the file is empty",
             "write objects into it, or remove the file",
         );
     }
-    for document in documents::split(text) {
-        document::read(&file, &document, objects, findings);
+    for document in documents::split_documents(text) {
+        document::parse_document(&file, &document, objects, diagnostics);
     }
 }
 
-fn no_files(dir: &Path, findings: &mut Findings) {
-    let what = "there is no *.yaml, *.yml or *.json here, so there are no services";
-    findings.note(&Origin::file(&dir.display().to_string()), "", what);
+fn warn_no_manifests(dir: &Path, diagnostics: &mut Diagnostics) {
+    let message = "there is no *.yaml, *.yml or *.json here, so there are no services";
+    diagnostics.warn(&Origin::whole_file(&dir.display().to_string()), "", message);
 }
 
-fn no_directory(dir: &Path, error: &io::Error, findings: &mut Findings) {
-    findings.problem(
-        &Origin::file(&dir.display().to_string()),
+fn report_unreadable_directory(dir: &Path, error: &io::Error, diagnostics: &mut Diagnostics) {
+    diagnostics.add_problem(
+        &Origin::whole_file(&dir.display().to_string()),
         "",
         format!("it cannot be read: {error}"),
         "name a file or a directory that exists and that naru may read",
     );
 }
 
-fn unreadable(path: &Path, error: &io::Error, findings: &mut Findings) {
-    // Gone between listing and reading: the removal is a change of its own.
+fn report_unreadable_file(path: &Path, error: &io::Error, diagnostics: &mut Diagnostics) {
+    // The file was deleted after the directory was listed. The deletion triggers its own reload.
     if error.kind() == io::ErrorKind::NotFound && !path.is_symlink() {
         return;
     }
     if error.kind() == io::ErrorKind::InvalidInput {
-        return findings.note(&Origin::file(&name(path)), "", format!("ignored: {error}"));
+        return diagnostics.warn(
+            &Origin::whole_file(&display_name(path)),
+            "",
+            format!("ignored: {error}"),
+        );
     }
-    findings.problem(
-        &Origin::file(&name(path)),
+    diagnostics.add_problem(
+        &Origin::whole_file(&display_name(path)),
         "",
         format!("the file cannot be read: {error}"),
         "make it readable text, or remove it",
     );
 }
 
-/// What a file is called in messages.
-fn name(path: &Path) -> Cow<'_, str> {
+/// Returns the file name to show in diagnostics.
+fn display_name(path: &Path) -> Cow<'_, str> {
     let name = path.file_name().unwrap_or(path.as_os_str());
     name.to_string_lossy()
 }
 
-/// Whether a file of this name would be read.
+/// Returns whether a file name is that of a manifest: not hidden, and ending in `.yaml`, `.yml` or
+/// `.json`.
 pub(crate) fn is_manifest_name(name: Option<&OsStr>) -> bool {
     let Some(name) = name else { return false };
     let name = name.as_encoded_bytes();
@@ -130,26 +140,26 @@ mod tests {
     const SERVICE: &str =
         include_str!("../../../../lb-userspace/tests/golden/tutorial/nest-server.yaml");
 
-    fn read(text: &str) -> Outcome {
+    fn parse_test_manifest(text: &str) -> LoadResult {
         parse("x.yaml", text)
     }
 
     #[test]
-    fn a_mounted_config_map_reads_as_its_files() {
+    fn a_mounted_config_map_is_loaded_through_its_symlinks() {
         let dir = tempfile::tempdir().expect("temporary directory");
-        let at = |name: &str| dir.path().join(name);
-        fs::create_dir(at("..2026_01_01")).expect("directory");
-        fs::write(at("..2026_01_01/web.yaml"), SERVICE).expect("write");
-        std::os::unix::fs::symlink("..2026_01_01", at("..data")).expect("link");
-        std::os::unix::fs::symlink("..data/web.yaml", at("web.yaml")).expect("link");
-        fs::write(at(".hidden.yaml"), "{").expect("write");
-        fs::write(at("web.yaml~"), "{").expect("write");
+        let path_of = |name: &str| dir.path().join(name);
+        fs::create_dir(path_of("..2026_01_01")).expect("directory");
+        fs::write(path_of("..2026_01_01/web.yaml"), SERVICE).expect("write");
+        std::os::unix::fs::symlink("..2026_01_01", path_of("..data")).expect("link");
+        std::os::unix::fs::symlink("..data/web.yaml", path_of("web.yaml")).expect("link");
+        fs::write(path_of(".hidden.yaml"), "{").expect("write");
+        fs::write(path_of("web.yaml~"), "{").expect("write");
         let loaded = load(dir.path()).expect("valid");
         assert_eq!(loaded.desired.services.len(), 1);
     }
 
     #[test]
-    fn a_directory_that_is_not_there_is_named() {
+    fn a_missing_directory_is_reported_with_its_path() {
         let error = load(Path::new("/nonexistent/naru")).expect_err("refused");
         let text = error.to_string();
         assert!(
@@ -159,25 +169,29 @@ mod tests {
     }
 
     #[test]
-    fn the_line_of_an_error_counts_from_the_files_start() {
+    fn error_line_numbers_are_relative_to_the_start_of_the_file() {
         let text = format!("{SERVICE}---\nkind: Service\napiVersion: v1\nspec:\n  ports: 3\n");
         let line = text.lines().count() as u64;
-        let error = read(&text).expect_err("refused");
-        let expected = Origin::line(&Arc::from("x.yaml"), line);
+        let error = parse_test_manifest(&text).expect_err("refused");
+        let expected = Origin::at_line(&Arc::from("x.yaml"), line);
         assert_eq!(error.problems[0].origin, expected, "{error}");
     }
 
     #[test]
-    fn json_may_be_indented_by_tabs() {
+    fn tab_indented_json_is_accepted() {
         let text = "{\n\t\"apiVersion\": \"v1\",\n\t\"kind\": \"Node\",\n\t\"metadata\": {\"name\": \"a\"}\n}\n";
-        assert!(read(text).is_ok(), "{:?}", read(text));
+        assert!(
+            parse_test_manifest(text).is_ok(),
+            "{:?}",
+            parse_test_manifest(text)
+        );
     }
 
     const WEB: &str = "apiVersion: v1\nkind: Service\nmetadata:\n  name: web\n  labels: {a: b}\nspec:\n  \
                        type: LoadBalancer\n  loadBalancerIP: 10.1.0.1\n  ports: [{port: 80}]\n";
 
     #[test]
-    fn objects_are_read_in_every_form_that_kubectl_takes() {
+    fn manifests_are_accepted_in_every_format_that_kubectl_accepts() {
         let object = |name: &str, head: &str| {
             format!(
                 "{{{head}\"metadata\":{{\"name\":\"{name}\",\"labels\":{{\"a\":null}}}},\"spec\":{{\"type\":\
@@ -186,20 +200,21 @@ mod tests {
             )
         };
         let head = "\"apiVersion\":\"v1\",\"kind\":\"Service\",";
-        let (one, other) = (object("a", head), object("bb", head));
+        let (first, second) = (object("a", head), object("bb", head));
         let list = |kind: &str, items: &str| {
             format!("{{\"apiVersion\":\"v1\",\"kind\":\"{kind}\",\"items\":[{items}]}}")
         };
-        let bare = format!("{},{}", object("a", ""), object("bb", ""));
+        let untyped_items = format!("{},{}", object("a", ""), object("bb", ""));
         for text in [
-            format!("{one}\n{other}\n"),
-            format!("{one}{other}"),
-            format!("{one}\n---\n{other}"),
-            list("List", &format!("{one},{other}")),
-            list("ServiceList", &bare),
+            format!("{first}\n{second}\n"),
+            format!("{first}{second}"),
+            format!("{first}\n---\n{second}"),
+            list("List", &format!("{first},{second}")),
+            list("ServiceList", &untyped_items),
         ] {
-            let read = read(&text).unwrap_or_else(|error| panic!("{text}: {error}"));
-            let ports: Vec<_> = read
+            let loaded =
+                parse_test_manifest(&text).unwrap_or_else(|error| panic!("{text}: {error}"));
+            let ports: Vec<_> = loaded
                 .desired
                 .services
                 .keys()
@@ -207,7 +222,7 @@ mod tests {
                 .collect();
             assert_eq!(ports, ["default/a:1", "default/bb:2"], "{text}");
         }
-        for (what, text) in [
+        for (case, text) in [
             ("an empty label", WEB.replace("{a: b}", "\n    a:")),
             (
                 "an empty annotation",
@@ -218,13 +233,21 @@ mod tests {
                 WEB.replace("labels: {a: b}", "annotations:\n    a: '{\n\"b\": 1\n}'"),
             ),
         ] {
-            assert_eq!(read(&text).expect(what).desired.services.len(), 1, "{what}");
+            assert_eq!(
+                parse_test_manifest(&text)
+                    .expect(case)
+                    .desired
+                    .services
+                    .len(),
+                1,
+                "{case}"
+            );
         }
     }
 
     #[test]
-    fn what_was_probably_meant_is_named() {
-        for (right, wrong, line, meant) in [
+    fn common_typos_are_reported_with_a_suggested_correction() {
+        for (right, wrong, line, suggestion) in [
             ("kind: Service", "kind: Services", 1, "`kind: Service`"),
             ("apiVersion: v1", "apiVersion: V1", 1, "`apiVersion: v1`"),
             (
@@ -236,29 +259,32 @@ mod tests {
             ("  type", "\ttype", 7, "tab"),
         ] {
             let text = WEB.replace(right, wrong);
-            let error = read(&text).expect_err(wrong);
+            let error = parse_test_manifest(&text).expect_err(wrong);
             assert_eq!(error.problems.len(), 1, "{error}");
-            let said = error.to_string();
-            assert!(said.starts_with(&format!("x.yaml:{line}: ")), "{said}");
-            assert!(said.contains(meant), "{said}");
+            let message = error.to_string();
+            assert!(
+                message.starts_with(&format!("x.yaml:{line}: ")),
+                "{message}"
+            );
+            assert!(message.contains(suggestion), "{message}");
         }
     }
 
-    /// Any bytes, text that is nearly YAML, and a valid manifest with some of its bytes, or a value,
-    /// exchanged.
-    fn text() -> impl Strategy<Value = String> {
+    /// Generates random bytes, YAML-like text, and valid manifests with a few bytes or one value
+    /// changed.
+    fn manifest_text_strategy() -> impl Strategy<Value = String> {
         let bytes = prop::collection::vec(any::<u8>(), 0..600);
         let yaml = "(---|\\.\\.\\.|[ \t\n:\\-\\[\\]{}&*!|>'\"%@`,?#]|kind|apiVersion|v1|Service|List|\
                     items|[a-z0-9]){0,120}";
         let edit = (any::<prop::sample::Index>(), any::<u8>(), 0..3_u8);
         let edited = prop::collection::vec(edit, 1..12).prop_map(|edits| {
             let mut bytes = SERVICE.as_bytes().to_vec();
-            for (at, byte, how) in edits {
-                let at = at.index(bytes.len());
-                match how {
-                    0 => bytes[at] = byte,
-                    1 => bytes.insert(at, byte),
-                    _ => drop(bytes.remove(at)),
+            for (position, byte, operation) in edits {
+                let position = position.index(bytes.len());
+                match operation {
+                    0 => bytes[position] = byte,
+                    1 => bytes.insert(position, byte),
+                    _ => drop(bytes.remove(position)),
                 }
             }
             bytes
@@ -285,8 +311,8 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(2048))]
 
         #[test]
-        fn no_text_makes_it_panic(text in text()) {
-            let _ = read(&text);
+        fn arbitrary_manifest_text_does_not_panic_the_parser(text in manifest_text_strategy()) {
+            let _ = parse_test_manifest(&text);
         }
     }
 }

@@ -1,11 +1,12 @@
-//! What was probably meant, where a file says nearly what Kubernetes reads.
+//! Detects common mistakes in manifests: misspelled kinds, typographic quotes and unrendered
+//! templates.
 
 use std::fmt;
 
 use serde_json::Value;
 
-/// The kinds that naru reads, and those that are gone by now, with the versions that they have.
-const KINDS: [(&str, &str); 11] = [
+/// The `apiVersion` and `kind` pairs that are suggested as corrections for a misspelled kind.
+const KNOWN_KINDS: [(&str, &str); 11] = [
     ("v1", "Service"),
     ("v1", "Endpoints"),
     ("v1", "Node"),
@@ -19,56 +20,64 @@ const KINDS: [(&str, &str); 11] = [
     ("metallb.io/v1beta2", "BGPPeer"),
 ];
 
-/// What `version` and `kind` are probably to be, which together are none that naru knows. Another
-/// group may well have a kind of the same name.
-pub(super) fn kind(version: &str, kind: &str) -> Option<(&'static str, &'static str)> {
-    let found = KINDS.iter().filter(|(_, known)| is_near(kind, known));
-    let mut found = found.filter(|(known, _)| group(version).eq_ignore_ascii_case(group(known)));
+/// Suggests the known `apiVersion` and `kind` that an unknown pair is probably a misspelling of.
+/// Considers only the same API group, because other groups may reuse a kind's name.
+pub(super) fn suggest_kind(version: &str, kind: &str) -> Option<(&'static str, &'static str)> {
+    let found = KNOWN_KINDS
+        .iter()
+        .filter(|(_, known)| is_similar(kind, known));
+    let mut found =
+        found.filter(|(known, _)| api_group(version).eq_ignore_ascii_case(api_group(known)));
     let (known, name) = found.next()?;
     (version != *known || kind != *name).then_some((*known, *name))
 }
 
-fn group(version: &str) -> &str {
+fn api_group(version: &str) -> &str {
     version.split_once('/').map_or("", |(group, _)| group)
 }
 
-/// Whether one is a slip of the other: by case, or by one letter in four.
-fn is_near(text: &str, known: &str) -> bool {
-    // Letters as wide as Chinese ones, by their place behind `！`.
-    let narrow = |c: char| match c {
+/// Returns whether `text` differs from `known` only in case, or by at most one edit per four
+/// letters.
+fn is_similar(text: &str, known: &str) -> bool {
+    // Map full-width (CJK) characters to ASCII, using their offset from `！`.
+    let to_ascii = |c: char| match c {
         '！'..='～' => char::from_u32(c as u32 - '！' as u32 + '!' as u32).unwrap_or(c),
         _ => c,
     };
-    let text: String = text.chars().map(narrow).collect();
+    let text: String = text.chars().map(to_ascii).collect();
     let (text, known) = (text.to_lowercase(), known.to_lowercase());
     strsim::damerau_levenshtein(&text, &known) * 4 <= known.len()
 }
 
-/// Where a value stands in an object. It becomes text only where there is something to say.
+/// The path of a value within an object, such as `spec.ports[0]`. It is formatted only when a
+/// diagnostic needs it.
 #[derive(Clone, Copy)]
-pub(super) enum Path<'a> {
-    /// It is the object itself.
-    Top,
-    /// It is a field of another value.
-    Field(&'a Path<'a>, &'a str),
-    /// It is an item of a list.
-    Item(&'a Path<'a>, usize),
+pub(super) enum FieldPath<'a> {
+    /// The root of the object.
+    Root,
+    /// A named field of the parent value.
+    Field(&'a FieldPath<'a>, &'a str),
+    /// An element of the parent list, by index.
+    Item(&'a FieldPath<'a>, usize),
 }
 
-impl fmt::Display for Path<'_> {
+impl fmt::Display for FieldPath<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Top => Ok(()),
-            Self::Field(Self::Top, key) => f.write_str(key),
+            Self::Root => Ok(()),
+            Self::Field(Self::Root, key) => f.write_str(key),
             Self::Field(parent, key) => write!(f, "{parent}.{key}"),
             Self::Item(list, n) => write!(f, "{list}[{n}]"),
         }
     }
 }
 
-/// A field of an object whose value stands in typographic quotes, as a text program writes them, and
-/// that value. What is meant for people may.
-pub(super) fn quoted(value: &Value, path: Path<'_>) -> Option<(String, String)> {
+/// Finds a key or value that starts with a typographic quote, as word processors insert them, and
+/// returns its path and text. Skips annotations and `data`, which may hold free text.
+pub(super) fn find_typographic_quotes(
+    value: &Value,
+    path: FieldPath<'_>,
+) -> Option<(String, String)> {
     const QUOTES: [char; 6] = ['“', '”', '„', '‘', '’', '‚'];
     match value {
         Value::String(text) => text
@@ -76,21 +85,21 @@ pub(super) fn quoted(value: &Value, path: Path<'_>) -> Option<(String, String)> 
             .then(|| (path.to_string(), text.clone())),
         Value::Array(items) => {
             let mut items = items.iter().enumerate();
-            items.find_map(|(n, it)| quoted(it, Path::Item(&path, n)))
+            items.find_map(|(n, item)| find_typographic_quotes(item, FieldPath::Item(&path, n)))
         }
         Value::Object(fields) => fields.iter().find_map(|(key, value)| {
-            let path = Path::Field(&path, key);
+            let path = FieldPath::Field(&path, key);
             if key.starts_with(QUOTES) {
                 return Some((path.to_string(), key.clone()));
             }
-            let for_people = ["annotations", "data"].contains(&key.as_str());
-            quoted(value, path).filter(|_| !for_people)
+            let is_free_text = ["annotations", "data"].contains(&key.as_str());
+            find_typographic_quotes(value, path).filter(|_| !is_free_text)
         }),
         _ => None,
     }
 }
 
-/// Whether a text is the template of a manifest, as Helm and others have it.
+/// Returns whether the text contains `{{ … }}`, like an unrendered Helm template.
 pub(super) fn is_template(text: &str) -> bool {
     text.split_once("{{")
         .is_some_and(|(_, rest)| rest.contains("}}"))
@@ -101,9 +110,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slips_are_known_and_kinds_of_others_are_not_taken_for_slips() {
+    fn misspelled_kinds_get_a_suggestion_but_unrelated_kinds_do_not() {
         let slice = ("discovery.k8s.io/v1", "EndpointSlice");
-        for (version, name, meant) in [
+        for (version, name, suggestion) in [
             ("discovery.k8s.io/v1", "EndpointSlices", Some(slice)),
             ("v1", "service", Some(("v1", "Service"))),
             ("V1", "Service", Some(("v1", "Service"))),
@@ -120,7 +129,7 @@ mod tests {
             ("v1", "Secret", None),
             ("v1", "Event", None),
         ] {
-            assert_eq!(kind(version, name), meant, "{version} {name}");
+            assert_eq!(suggest_kind(version, name), suggestion, "{version} {name}");
         }
     }
 }

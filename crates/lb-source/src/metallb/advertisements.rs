@@ -1,85 +1,97 @@
-//! L2Advertisements → [`Advertisement`]s, with their pools by name.
+//! Translates L2Advertisements into [`L2AdvertisementConfig`]s, and resolves their pool selectors
+//! to pool names.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube_core::{Selector, SelectorExt};
-use lb_model::{Advertisement, Pool};
+use lb_model::{L2AdvertisementConfig, Pool};
 
 use super::{
-    Named, selector, selectors,
+    LabeledObject, parse_selector, parse_selectors,
     types::{L2Advertisement, L2AdvertisementSpec},
 };
-use crate::{About, Findings, rules::Objection};
+use crate::{Diagnostics, ObjectReporter, rules::ValidationError};
 
-/// Reads them.
-pub(super) fn read(
-    objects: &BTreeMap<String, Named<'_, L2Advertisement>>,
+/// Validates and translates the L2Advertisements.
+pub(super) fn translate_l2_advertisements(
+    objects: &BTreeMap<String, LabeledObject<'_, L2Advertisement>>,
     pools: &BTreeMap<String, Pool>,
-    findings: &mut Findings,
-) -> BTreeMap<String, Advertisement> {
+    diagnostics: &mut Diagnostics,
+) -> BTreeMap<String, L2AdvertisementConfig> {
     let advertisements = objects.iter().map(|(name, object)| {
-        let about = &mut object.about(findings);
+        let reporter = &mut object.reporter(diagnostics);
         let spec = &object.object.spec;
-        let advertisement = Advertisement {
-            pools: chosen(
+        let advertisement = L2AdvertisementConfig {
+            pools: select_pools(
                 spec.ip_address_pools.as_ref(),
                 spec.ip_address_pool_selectors.as_ref(),
                 pools,
-                about,
+                reporter,
             ),
-            node_selectors: selectors("nodeSelectors", spec.node_selectors.as_ref(), about),
+            node_selectors: parse_selectors(
+                "nodeSelectors",
+                spec.node_selectors.as_ref(),
+                reporter,
+            ),
             interfaces: spec.interfaces.iter().flatten().cloned().collect(),
-            service_selectors: selectors(
+            service_selectors: parse_selectors(
                 "serviceSelectors",
                 spec.service_selectors.as_ref(),
-                about,
+                reporter,
             ),
-            preferences: preferences(spec, about),
+            node_preferences: parse_node_preferences(spec, reporter),
         };
         (name.clone(), advertisement)
     });
     advertisements.collect()
 }
 
-/// The pools of these names, or that have labels which are asked for; all where there are neither.
-pub(super) fn chosen(
+/// Returns the names of the pools that an advertisement selects by name or by label. An
+/// advertisement with neither names nor selectors selects all pools.
+pub(super) fn select_pools(
     names: Option<&Vec<String>>,
-    written: Option<&Vec<LabelSelector>>,
+    label_selectors: Option<&Vec<LabelSelector>>,
     pools: &BTreeMap<String, Pool>,
-    about: &mut About<'_>,
+    reporter: &mut ObjectReporter<'_>,
 ) -> BTreeSet<String> {
     let named: Vec<&String> = names.into_iter().flatten().collect();
-    let of_labels = selectors("ipAddressPoolSelectors", written, about);
-    if named.is_empty() && written.is_none_or(Vec::is_empty) {
+    let pool_selectors = parse_selectors("ipAddressPoolSelectors", label_selectors, reporter);
+    if named.is_empty() && label_selectors.is_none_or(Vec::is_empty) {
         return pools.keys().cloned().collect();
     }
-    for name in named.iter().filter(|it| !pools.contains_key(**it)) {
-        // Pools may be added later, and MetalLB takes it meanwhile.
-        let what = format!("spec.ipAddressPools names {name}, which does not exist");
-        about.note(what);
+    for name in named.iter().filter(|name| !pools.contains_key(**name)) {
+        // Only a warning: the pool may be created later, and MetalLB accepts this too.
+        let message = format!("spec.ipAddressPools names {name}, which does not exist");
+        reporter.warn(message);
     }
-    let chosen = pools.iter().filter(|(name, pool)| {
-        named.contains(name) || of_labels.iter().any(|it| it.matches(&pool.labels))
+    let selected = pools.iter().filter(|(name, pool)| {
+        named.contains(name)
+            || pool_selectors
+                .iter()
+                .any(|selector| selector.matches(&pool.labels))
     });
-    chosen.map(|(name, _)| name.clone()).collect()
+    selected.map(|(name, _)| name.clone()).collect()
 }
 
-fn preferences(spec: &L2AdvertisementSpec, about: &mut About<'_>) -> Vec<(u32, Selector)> {
-    let written = spec.preferred_node_selectors.iter().flatten().enumerate();
-    let preferences = written.filter_map(|(i, written)| {
+fn parse_node_preferences(
+    spec: &L2AdvertisementSpec,
+    reporter: &mut ObjectReporter<'_>,
+) -> Vec<(u32, Selector)> {
+    let entries = spec.preferred_node_selectors.iter().flatten().enumerate();
+    let preferences = entries.filter_map(|(i, entry)| {
         let field = format!("spec.preferredNodeSelectors[{i}]");
-        let weight = u32::try_from(written.weight).ok();
+        let weight = u32::try_from(entry.weight).ok();
         let weight = weight.filter(|weight| (1..=100).contains(weight));
         let weight = weight.ok_or_else(|| {
-            let what = format!("weight {} is out of range", written.weight);
-            Objection::new(what, "use a number from 1 to 100")
+            let message = format!("weight {} is out of range", entry.weight);
+            ValidationError::new(message, "use a number from 1 to 100")
         });
-        let weight = about.read_in(&field, weight)?;
-        let preference = selector(&written.preference);
+        let weight = reporter.ok_or_report_field(&field, weight)?;
+        let preference = parse_selector(&entry.preference);
         Some((
             weight,
-            about.read_in(&format!("{field}.preference"), preference)?,
+            reporter.ok_or_report_field(&format!("{field}.preference"), preference)?,
         ))
     });
     preferences.collect()

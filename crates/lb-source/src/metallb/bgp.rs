@@ -1,4 +1,4 @@
-//! The kinds of `metallb.io` that are about BGP.
+//! The `metallb.io` custom resources that configure BGP and BFD.
 
 use k8s_openapi::{
     api::core::v1::SecretReference, apimachinery::pkg::apis::meta::v1::LabelSelector,
@@ -6,42 +6,45 @@ use k8s_openapi::{
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::types::{Resource, Spec};
+use super::types::{MetalLbResource, ResourceSpec};
 
-/// A router to speak to.
-pub type BgpPeer = Resource<BgpPeerSpec>;
-/// How addresses of pools are told to routers.
-pub type BgpAdvertisement = Resource<BgpAdvertisementSpec>;
-/// Names for BGP communities.
-pub type Community = Resource<CommunitySpec>;
-/// How quickly a router's death is noticed.
-pub type BfdProfile = Resource<BfdProfileSpec>;
+/// The BGPPeer resource: a router with which nodes establish a BGP session.
+pub type BgpPeer = MetalLbResource<BgpPeerSpec>;
+/// The BGPAdvertisement resource: selects the pools that are advertised by BGP, and sets the
+/// routes' attributes.
+pub type BgpAdvertisement = MetalLbResource<BgpAdvertisementSpec>;
+/// The Community resource: defines names for BGP community values.
+pub type Community = MetalLbResource<CommunitySpec>;
+/// The BFDProfile resource: the BFD timers that determine how quickly a failed BGP peer is
+/// detected.
+pub type BfdProfile = MetalLbResource<BfdProfileSpec>;
 
-impl Spec for BgpPeerSpec {
+impl ResourceSpec for BgpPeerSpec {
     const KIND: &'static str = "BGPPeer";
     const PLURAL: &'static str = "bgppeers";
     const VERSION: &'static str = "v1beta2";
 }
 
-impl Spec for BgpAdvertisementSpec {
+impl ResourceSpec for BgpAdvertisementSpec {
     const KIND: &'static str = "BGPAdvertisement";
     const PLURAL: &'static str = "bgpadvertisements";
 }
 
-impl Spec for BfdProfileSpec {
+impl ResourceSpec for BfdProfileSpec {
     const KIND: &'static str = "BFDProfile";
     const PLURAL: &'static str = "bfdprofiles";
 }
 
-impl Spec for CommunitySpec {
+impl ResourceSpec for CommunitySpec {
     const KIND: &'static str = "Community";
     const PLURAL: &'static str = "communities";
 }
 
-/// [`BgpPeer`]'s spec, of `v1beta2` with what only `v1beta1` has.
+/// The settings of the BGP session with one router. Has the fields of `v1beta2`, plus those that
+/// exist only in `v1beta1`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "BGP's own words")]
+#[allow(missing_docs, reason = "the fields are standard BGP terms")]
 pub struct BgpPeerSpec {
     #[serde(rename = "myASN")]
     pub my_asn: u32,
@@ -74,10 +77,11 @@ pub struct BgpPeerSpec {
     pub dual_stack: Option<bool>,
 }
 
-/// [`BgpAdvertisement`]'s spec.
+/// Selects the pools to advertise by BGP, the nodes and peers to use, and the attributes of the
+/// routes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "BGP's own words")]
+#[allow(missing_docs, reason = "the fields are standard BGP terms")]
 pub struct BgpAdvertisementSpec {
     pub aggregation_length: Option<i32>,
     pub aggregation_length_v6: Option<i32>,
@@ -91,26 +95,26 @@ pub struct BgpAdvertisementSpec {
     pub peers: Option<Vec<String>>,
 }
 
-/// [`Community`]'s spec.
+/// Defines names for BGP communities, for use in BGPAdvertisements.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct CommunitySpec {
-    /// By name.
+    /// The list of named communities.
     pub communities: Option<Vec<CommunityAlias>>,
 }
 
-/// A name for a community.
+/// A name for a BGP community value.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct CommunityAlias {
-    /// The name.
+    /// The name by which BGPAdvertisements refer to the community.
     pub name: String,
-    /// `65535:65281`.
+    /// The community value, such as `65535:65281` or `large:65535:1:2`.
     pub value: String,
 }
 
-/// [`BfdProfile`]'s spec; times in milliseconds.
+/// The settings of a BFD session. Intervals are in milliseconds.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "BFD's own words")]
+#[allow(missing_docs, reason = "the fields are standard BFD terms")]
 pub struct BfdProfileSpec {
     pub receive_interval: Option<u32>,
     pub transmit_interval: Option<u32>,

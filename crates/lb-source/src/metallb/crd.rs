@@ -1,5 +1,5 @@
-//! The CustomResourceDefinitions of the kinds in [`types`](super::types), out of the types
-//! themselves.
+//! Generates the CustomResourceDefinitions of the `metallb.io` resources from their Rust
+//! [`types`](super::types).
 
 use std::io;
 
@@ -10,56 +10,56 @@ use serde_json::json;
 
 use super::bgp::{BfdProfileSpec, BgpAdvertisementSpec, BgpPeerSpec, CommunitySpec};
 use super::types::{
-    AnnouncedStatus, IpAddressPoolSpec, IpAddressPoolStatus, L2AdvertisementSpec, Resource,
-    RoutedStatus, ServiceBgpStatusSpec, ServiceL2StatusSpec, Spec,
+    BgpAnnouncementStatus, IpAddressPoolSpec, IpAddressPoolStatus, L2AdvertisementSpec,
+    L2AnnouncementStatus, MetalLbResource, ResourceSpec, ServiceBgpStatusSpec, ServiceL2StatusSpec,
 };
 
-/// Columns of `kubectl get`: name, type, path.
-type Columns = &'static [(&'static str, &'static str, &'static str)];
+/// The printer columns that `kubectl get` shows, each as name, type and JSON path.
+type PrinterColumns = &'static [(&'static str, &'static str, &'static str)];
 
-/// All of them, as YAML for `kubectl apply`.
+/// Returns all CustomResourceDefinitions as YAML for `kubectl apply`.
 ///
 /// # Errors
-/// Where a schema cannot be written, which no input brings about.
-pub fn yaml() -> io::Result<String> {
+/// Fails if a schema cannot be serialized. This does not depend on any input.
+pub fn definitions_yaml() -> io::Result<String> {
     serde_saphyr::to_string_multiple(&definitions()?).map_err(io::Error::other)
 }
 
-/// Returns all definitions, that of the pools first.
+/// Returns all CustomResourceDefinitions. The definition of IPAddressPool comes first.
 ///
 /// # Errors
-/// As [`yaml`].
+/// Fails if a schema cannot be serialized. This does not depend on any input.
 pub fn definitions() -> io::Result<[CustomResourceDefinition; 8]> {
-    let pools = definition::<IpAddressPoolSpec, IpAddressPoolStatus>(&[
+    let pools = build_definition::<IpAddressPoolSpec, IpAddressPoolStatus>(&[
         ("Auto Assign", "boolean", ".spec.autoAssign"),
         ("Avoid Buggy IPs", "boolean", ".spec.avoidBuggyIPs"),
         ("Addresses", "string", ".spec.addresses"),
     ])?;
-    let advertisements = definition::<L2AdvertisementSpec, NoStatus>(&[
+    let advertisements = build_definition::<L2AdvertisementSpec, NoStatus>(&[
         ("IPAddressPools", "string", ".spec.ipAddressPools"),
         ("Interfaces", "string", ".spec.interfaces"),
     ])?;
-    let announced = definition::<ServiceL2StatusSpec, AnnouncedStatus>(&[
+    let l2_statuses = build_definition::<ServiceL2StatusSpec, L2AnnouncementStatus>(&[
         ("Allocated Node", "string", ".status.node"),
         ("Service Name", "string", ".status.serviceName"),
         ("Service Namespace", "string", ".status.serviceNamespace"),
     ])?;
-    let routed = definition::<ServiceBgpStatusSpec, RoutedStatus>(&[
+    let bgp_statuses = build_definition::<ServiceBgpStatusSpec, BgpAnnouncementStatus>(&[
         ("Node", "string", ".status.node"),
         ("Service Name", "string", ".status.serviceName"),
         ("Service Namespace", "string", ".status.serviceNamespace"),
     ])?;
-    let peers = definition::<BgpPeerSpec, NoStatus>(&[
+    let peers = build_definition::<BgpPeerSpec, NoStatus>(&[
         ("Address", "string", ".spec.peerAddress"),
         ("ASN", "string", ".spec.peerASN"),
         ("BFD Profile", "string", ".spec.bfdProfile"),
     ])?;
-    let routes = definition::<BgpAdvertisementSpec, NoStatus>(&[
+    let routes = build_definition::<BgpAdvertisementSpec, NoStatus>(&[
         ("IPAddressPools", "string", ".spec.ipAddressPools"),
         ("Peers", "string", ".spec.peers"),
     ])?;
-    let communities = definition::<CommunitySpec, NoStatus>(&[])?;
-    let profiles = definition::<BfdProfileSpec, NoStatus>(&[
+    let communities = build_definition::<CommunitySpec, NoStatus>(&[])?;
+    let profiles = build_definition::<BfdProfileSpec, NoStatus>(&[
         ("Transmit Interval", "integer", ".spec.transmitInterval"),
         ("Receive Interval", "integer", ".spec.receiveInterval"),
         ("Detect Multiplier", "integer", ".spec.detectMultiplier"),
@@ -67,8 +67,8 @@ pub fn definitions() -> io::Result<[CustomResourceDefinition; 8]> {
     Ok([
         pools,
         advertisements,
-        announced,
-        routed,
+        l2_statuses,
+        bgp_statuses,
         peers,
         routes,
         communities,
@@ -76,25 +76,28 @@ pub fn definitions() -> io::Result<[CustomResourceDefinition; 8]> {
     ])
 }
 
-/// Of a kind that nobody writes back to.
+/// An empty status: no controller writes a status for this kind.
 #[derive(JsonSchema)]
 struct NoStatus {}
 
-fn definition<S: Spec + JsonSchema, T: JsonSchema>(
-    columns: Columns,
+fn build_definition<S: ResourceSpec + JsonSchema, T: JsonSchema>(
+    columns: PrinterColumns,
 ) -> io::Result<CustomResourceDefinition> {
-    let (kind, group) = (Resource::<S>::kind(&()), Resource::<S>::group(&()));
+    let (kind, group) = (
+        MetalLbResource::<S>::kind(&()),
+        MetalLbResource::<S>::group(&()),
+    );
     let columns = columns.iter();
-    let columns =
-        columns.map(|(name, of, path)| json!({"name": name, "type": of, "jsonPath": path}));
+    let columns = columns
+        .map(|(name, type_name, path)| json!({"name": name, "type": type_name, "jsonPath": path}));
     let schema = json!({
         "type": "object",
         "properties": {
             "apiVersion": {"type": "string"},
             "kind": {"type": "string"},
             "metadata": {"type": "object"},
-            "spec": schema::<S>(),
-            "status": schema::<T>(),
+            "spec": structural_schema::<S>(),
+            "status": structural_schema::<T>(),
         },
     });
     serde_json::from_value(json!({
@@ -111,7 +114,7 @@ fn definition<S: Spec + JsonSchema, T: JsonSchema>(
             },
             "scope": "Namespaced",
             "versions": [{
-                "name": Resource::<S>::version(&()),
+                "name": MetalLbResource::<S>::version(&()),
                 "served": true,
                 "storage": true,
                 "additionalPrinterColumns": columns.collect::<Vec<_>>(),
@@ -123,11 +126,12 @@ fn definition<S: Spec + JsonSchema, T: JsonSchema>(
     .map_err(io::Error::other)
 }
 
-/// A schema as the API server takes it: all in one place, and every field typed.
-fn schema<T: JsonSchema>() -> serde_json::Value {
-    let settings = SchemaSettings::openapi3().with(|it| {
-        it.inline_subschemas = true;
-        it.meta_schema = None;
+/// Generates the structural OpenAPI schema that the API server requires: subschemas are inlined,
+/// and every field has a type.
+fn structural_schema<T: JsonSchema>() -> serde_json::Value {
+    let settings = SchemaSettings::openapi3().with(|settings| {
+        settings.inline_subschemas = true;
+        settings.meta_schema = None;
     });
     let mut generator = settings
         .with_transform(StructuralSchemaRewriter)
@@ -140,9 +144,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_users_apply_is_what_the_types_say() {
+    fn committed_crds_yaml_matches_the_generated_definitions() {
         let committed = include_str!("../../../../deploy/crds.yaml");
-        let current = committed == yaml().unwrap();
-        assert!(current, "it is not: `naru crds > deploy/crds.yaml`");
+        let current = committed == definitions_yaml().unwrap();
+        assert!(current, "out of date; run `naru crds > deploy/crds.yaml`");
     }
 }

@@ -1,4 +1,5 @@
-//! The ConfigMap that MetalLB up to 0.12 was configured by, as the objects that it stands for.
+//! The ConfigMap that configured MetalLB up to version 0.12, represented as the equivalent custom
+//! resources.
 
 use std::{borrow::Cow, sync::Arc};
 
@@ -13,58 +14,58 @@ use super::{
     NAMESPACE,
     bgp::{BfdProfile, BgpAdvertisement, BgpPeer, Community},
     convert,
-    legacy_format::KEY,
+    legacy_format::DATA_KEY,
     types::{IpAddressPool, L2Advertisement},
 };
 use crate::{
-    Findings, Origin,
-    object::{Key, Object, Sourced, since},
+    Diagnostics, Origin,
+    object::{KubeObject, ObjectKey, Sourced, last_modified},
 };
 
-pub use super::legacy_format::CONFIG_MAP;
-pub(crate) use super::legacy_format::Written;
+pub use super::legacy_format::CONFIG_MAP_NAME;
+pub(crate) use super::legacy_format::LegacyConfigText;
 
-/// A ConfigMap of a cluster, as the objects that it stands for.
+/// MetalLB's legacy ConfigMap, converted into the equivalent custom resources.
 #[derive(Clone, Debug, Default)]
-pub struct Legacy {
+pub struct LegacyConfig {
     pub(crate) pools: Vec<Sourced<IpAddressPool>>,
-    pub(crate) advertisements: Vec<Sourced<L2Advertisement>>,
+    pub(crate) l2_advertisements: Vec<Sourced<L2Advertisement>>,
     pub(crate) peers: Vec<Sourced<BgpPeer>>,
-    pub(crate) routes: Vec<Sourced<BgpAdvertisement>>,
+    pub(crate) bgp_advertisements: Vec<Sourced<BgpAdvertisement>>,
     pub(crate) communities: Vec<Sourced<Community>>,
-    pub(crate) profiles: Vec<Sourced<BfdProfile>>,
-    /// What is wrong with it, and what is to be said of it.
-    pub(crate) findings: Findings,
-    /// What the cluster says of the ConfigMap itself.
+    pub(crate) bfd_profiles: Vec<Sourced<BfdProfile>>,
+    /// The errors and warnings from parsing and converting the ConfigMap.
+    pub(crate) diagnostics: Diagnostics,
+    /// The metadata of the ConfigMap object itself.
     metadata: ObjectMeta,
 }
 
-impl Legacy {
-    /// What a configuration stands for.
-    pub(crate) fn of(written: &Written) -> Self {
-        let mut findings = Findings::default();
-        let resources = convert::convert(written, NAMESPACE, &mut findings);
-        // They are written as the specs that they become.
-        let profiles = resources.bfd_profiles.into_iter().filter_map(|it| {
-            let written = serde_json::to_value(&it.object).ok()?;
-            let object = serde_json::from_value(written).ok()?;
-            let origin = it.origin;
+impl LegacyConfig {
+    /// Parses the text of a legacy configuration and converts it into custom resources.
+    pub(crate) fn from_text(config_text: &LegacyConfigText) -> Self {
+        let mut diagnostics = Diagnostics::default();
+        let resources = convert::convert_config(config_text, NAMESPACE, &mut diagnostics);
+        // A legacy BFD profile serializes as a BFDProfile spec, so a JSON round trip converts it.
+        let profiles = resources.bfd_profiles.into_iter().filter_map(|profile| {
+            let json = serde_json::to_value(&profile.object).ok()?;
+            let object = serde_json::from_value(json).ok()?;
+            let origin = profile.origin;
             Some(Sourced { origin, object })
         });
         Self {
             pools: resources.pools,
-            advertisements: resources.l2_advertisements,
+            l2_advertisements: resources.l2_advertisements,
             peers: resources.peers,
-            routes: resources.bgp_advertisements,
+            bgp_advertisements: resources.bgp_advertisements,
             communities: resources.communities,
-            profiles: profiles.collect(),
-            findings,
+            bfd_profiles: profiles.collect(),
+            diagnostics,
             metadata: ObjectMeta::default(),
         }
     }
 
-    /// What events about it refer to.
-    pub(crate) fn reference(&self) -> ObjectReference {
+    /// Returns a reference to the ConfigMap, for use in Kubernetes Events.
+    pub(crate) fn object_reference(&self) -> ObjectReference {
         let config = ConfigMap {
             metadata: self.metadata.clone(),
             ..ConfigMap::default()
@@ -72,75 +73,85 @@ impl Legacy {
         config.object_ref(&())
     }
 
-    /// The same with what `keep` leaves of its pools; none where it leaves nothing.
-    pub(crate) fn with_pools(
+    /// Returns a copy in which each pool is replaced by the result of `map_pool`, or dropped if
+    /// that is `None`. The copy has no diagnostics, and no L2Advertisements for dropped pools.
+    /// Returns `None` if no pool remains.
+    pub(crate) fn filter_map_pools(
         &self,
-        keep: impl Fn(&IpAddressPool) -> Option<IpAddressPool>,
+        map_pool: impl Fn(&IpAddressPool) -> Option<IpAddressPool>,
     ) -> Option<Self> {
-        let pools = self.pools.iter().filter_map(|it| {
+        let pools = self.pools.iter().filter_map(|pool| {
             Some(Sourced {
-                origin: it.origin.clone(),
-                object: keep(&it.object)?,
+                origin: pool.origin.clone(),
+                object: map_pool(&pool.object)?,
             })
         });
         let pools: Vec<_> = pools.collect();
-        let has = |name: &String| {
-            let mut names = pools.iter().map(|it| &it.object.metadata.name);
-            names.any(|it| it.as_ref() == Some(name))
+        let has_pool = |name: &String| {
+            let mut names = pools.iter().map(|pool| &pool.object.metadata.name);
+            names.any(|pool_name| pool_name.as_ref() == Some(name))
         };
-        let mut advertisements = self.advertisements.clone();
-        advertisements.retain(|it| it.object.spec.ip_address_pools.iter().flatten().any(has));
+        let mut advertisements = self.l2_advertisements.clone();
+        advertisements.retain(|advertisement| {
+            advertisement
+                .object
+                .spec
+                .ip_address_pools
+                .iter()
+                .flatten()
+                .any(has_pool)
+        });
         (!pools.is_empty()).then(|| Self {
-            advertisements,
+            l2_advertisements: advertisements,
             pools,
-            findings: Findings::default(),
+            diagnostics: Diagnostics::default(),
             ..self.clone()
         })
     }
 }
 
-impl Object for Legacy {
+impl KubeObject for LegacyConfig {
     fn kind_name() -> Cow<'static, str> {
         "ConfigMap".into()
     }
 
-    fn key(&self) -> Key {
-        Key {
+    fn key(&self) -> ObjectKey {
+        ObjectKey {
             namespace: NAMESPACE.to_owned(),
-            name: CONFIG_MAP.to_owned(),
+            name: CONFIG_MAP_NAME.to_owned(),
         }
     }
 
-    fn since(&self) -> Option<&Time> {
-        since(&self.metadata)
+    fn last_modified(&self) -> Option<&Time> {
+        last_modified(&self.metadata)
     }
 }
 
-impl From<ConfigMap> for Legacy {
+impl From<ConfigMap> for LegacyConfig {
     fn from(object: ConfigMap) -> Self {
-        let name = format!("ConfigMap {NAMESPACE}/{CONFIG_MAP}");
-        let text = object.data.unwrap_or_default().remove(KEY);
-        let Some(text) = text.filter(|it| !it.trim().is_empty()) else {
-            let what = format!("data.{KEY} is missing or empty");
-            let remedy = format!("write MetalLB's configuration there, below `{KEY}: |`");
-            let mut findings = Findings::default();
-            findings.problem(&Origin::Cluster, &name, what, remedy);
+        let name = format!("ConfigMap {NAMESPACE}/{CONFIG_MAP_NAME}");
+        let text = object.data.unwrap_or_default().remove(DATA_KEY);
+        let Some(text) = text.filter(|text| !text.trim().is_empty()) else {
+            let message = format!("data.{DATA_KEY} is missing or empty");
+            let remedy = format!("write MetalLB's configuration there, below `{DATA_KEY}: |`");
+            let mut diagnostics = Diagnostics::default();
+            diagnostics.add_problem(&Origin::Cluster, &name, message, remedy);
             return Self {
-                findings,
+                diagnostics,
                 metadata: object.metadata,
                 ..Self::default()
             };
         };
-        let written = Written {
+        let config_text = LegacyConfigText {
             text,
-            object: name,
-            file: Arc::from(format!("data.{KEY}")),
-            line: 1,
-            line_by_line: true,
+            object_label: name,
+            file: Arc::from(format!("data.{DATA_KEY}")),
+            first_line: 1,
+            lines_match_file: true,
         };
         Self {
             metadata: object.metadata,
-            ..Self::of(&written)
+            ..Self::from_text(&config_text)
         }
     }
 }

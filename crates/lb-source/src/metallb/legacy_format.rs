@@ -1,4 +1,4 @@
-//! The ConfigMap that MetalLB up to 0.12 was configured by, as it is written.
+//! The YAML format of the ConfigMap that configured MetalLB up to version 0.12.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -6,16 +6,17 @@ use serde::{Deserialize, Serialize};
 use serde_saphyr::Spanned;
 
 use crate::{
-    Findings, Origin,
+    Diagnostics, Origin,
     yaml::{self, YamlError},
 };
 
-/// Its name.
-pub const CONFIG_MAP: &str = "config";
-/// The key in its `data`.
-pub(super) const KEY: &str = "config";
+/// The name of MetalLB's legacy ConfigMap.
+pub const CONFIG_MAP_NAME: &str = "config";
+/// The key in the ConfigMap's `data` that holds the configuration text.
+pub(super) const DATA_KEY: &str = "config";
 
-/// `data.config`, or a file that holds nothing else.
+/// The parsed legacy configuration, from the ConfigMap's `data.config` or from a file with only
+/// that text.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub(super) struct Config {
@@ -29,7 +30,7 @@ pub(super) struct Config {
     pub(super) bfd_profiles: Vec<Spanned<BfdProfile>>,
 }
 
-/// One of `address-pools`.
+/// An entry of `address-pools` in the legacy configuration.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub(super) struct AddressPool {
@@ -43,7 +44,7 @@ pub(super) struct AddressPool {
     pub(super) bgp_advertisements: Vec<Advertisement>,
 }
 
-/// One of a pool's `bgp-advertisements`.
+/// An entry of a pool's `bgp-advertisements` in the legacy configuration.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub(super) struct Advertisement {
@@ -54,7 +55,7 @@ pub(super) struct Advertisement {
     pub(super) communities: Vec<String>,
 }
 
-/// One of `peers`.
+/// An entry of `peers` (a BGP peer) in the legacy configuration.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub(super) struct Peer {
@@ -74,7 +75,7 @@ pub(super) struct Peer {
     pub(super) ebgp_multihop: bool,
 }
 
-/// One of a peer's `node-selectors`.
+/// An entry of a peer's `node-selectors` in the legacy configuration.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub(super) struct NodeSelector {
@@ -84,7 +85,7 @@ pub(super) struct NodeSelector {
     pub(super) match_expressions: Vec<Requirement>,
 }
 
-/// One of a node selector's `match-expressions`.
+/// An entry of a node selector's `match-expressions` in the legacy configuration.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Requirement {
@@ -94,7 +95,8 @@ pub(super) struct Requirement {
     pub(super) values: Vec<String>,
 }
 
-/// One of `bfd-profiles`; written as the spec of the object that it becomes.
+/// An entry of `bfd-profiles` in the legacy configuration. Serializes as the spec of a BFDProfile
+/// resource.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(
     deny_unknown_fields,
@@ -114,27 +116,29 @@ pub(super) struct BfdProfile {
     minimum_ttl: Option<u32>,
 }
 
-/// A configuration's text and where it stands.
+/// The unparsed text of a legacy configuration, with its position in the source file.
 #[derive(Clone, Debug)]
-pub(crate) struct Written {
+pub(crate) struct LegacyConfigText {
     pub(crate) text: String,
-    /// What messages call it.
-    pub(crate) object: String,
+    /// The label that identifies the configuration in messages, such as
+    /// `ConfigMap metallb-system/config`.
+    pub(crate) object_label: String,
     pub(crate) file: Arc<str>,
-    /// Line of the file that its first one is.
-    pub(crate) line: u64,
-    /// Whether its other lines are the ones that follow in the file: a block scalar.
-    pub(crate) line_by_line: bool,
+    /// The line of `file` on which the text starts.
+    pub(crate) first_line: u64,
+    /// Whether the lines of the text map one to one to lines of the file, as in a YAML block
+    /// scalar.
+    pub(crate) lines_match_file: bool,
 }
 
-impl Written {
-    /// Finds the configuration in a document that is a ConfigMap and begins on a line of
-    /// `file`.
-    pub(crate) fn in_config_map(
+impl LegacyConfigText {
+    /// Extracts the configuration text from a ConfigMap. `document` is the ConfigMap's YAML, which
+    /// starts on line `line` of `file`.
+    pub(crate) fn from_config_map(
         file: &Arc<str>,
         object: &str,
         (document, line): (&str, u64),
-        findings: &mut Findings,
+        diagnostics: &mut Diagnostics,
     ) -> Option<Self> {
         #[derive(Deserialize)]
         struct Document {
@@ -142,52 +146,59 @@ impl Written {
             data: BTreeMap<String, Spanned<String>>,
         }
         let found = match yaml::parse::<Document>(document, line) {
-            Ok(mut it) => it.data.remove(KEY),
-            Err(YamlError { line: at, what, .. }) => {
-                let origin = Origin::line(file, at.unwrap_or(line));
-                let remedy = format!("make `data.{KEY}` a text, with `{KEY}: |`");
-                findings.problem(&origin, object, what, remedy);
+            Ok(mut config_map) => config_map.data.remove(DATA_KEY),
+            Err(YamlError {
+                line: error_line,
+                message,
+                ..
+            }) => {
+                let origin = Origin::at_line(file, error_line.unwrap_or(line));
+                let remedy = format!("make `data.{DATA_KEY}` a text, with `{DATA_KEY}: |`");
+                diagnostics.add_problem(&origin, object, message, remedy);
                 return None;
             }
         };
-        let Some(found) = found.filter(|it| !it.value.trim().is_empty()) else {
-            let what = format!("data.{KEY} is missing or empty");
-            let remedy = format!("write MetalLB's configuration there, below `{KEY}: |`");
-            findings.problem(&Origin::line(file, line), object, what, remedy);
+        let Some(found) = found.filter(|text| !text.value.trim().is_empty()) else {
+            let message = format!("data.{DATA_KEY} is missing or empty");
+            let remedy = format!("write MetalLB's configuration there, below `{DATA_KEY}: |`");
+            diagnostics.add_problem(&Origin::at_line(file, line), object, message, remedy);
             return None;
         };
-        // A block scalar begins after the line with its indicator; of other scalars only the
-        // first line is known.
-        let at = found.referenced.line().max(1);
-        let before = usize::try_from(at - 1).unwrap_or_default();
-        let before: Vec<&str> = document.lines().take(before).collect();
-        let before = before.iter().rev().find(|it| !it.trim().is_empty());
-        let opening = before.and_then(|it| it.rsplit(':').next());
-        let line_by_line = opening.is_some_and(|it| it.trim_start().starts_with('|'));
+        // A block scalar starts on the line after its `|` indicator. For other scalars, only the
+        // first line can be located.
+        let text_line = found.referenced.line().max(1);
+        let preceding_count = usize::try_from(text_line - 1).unwrap_or_default();
+        let preceding_lines: Vec<&str> = document.lines().take(preceding_count).collect();
+        let previous_line = preceding_lines
+            .iter()
+            .rev()
+            .find(|text| !text.trim().is_empty());
+        let indicator = previous_line.and_then(|text| text.rsplit(':').next());
+        let line_by_line = indicator.is_some_and(|text| text.trim_start().starts_with('|'));
         Some(Self {
             text: found.value,
-            object: object.to_owned(),
+            object_label: object.to_owned(),
             file: Arc::clone(file),
-            line: line + at - 1,
-            line_by_line,
+            first_line: line + text_line - 1,
+            lines_match_file: line_by_line,
         })
     }
 
-    /// Where a line of the text stands.
-    pub(super) fn origin(&self, line: Option<u64>) -> Origin {
-        let after = line.filter(|_| self.line_by_line);
-        let after = after.map_or(0, |line| line.saturating_sub(1));
-        Origin::line(&self.file, self.line + after)
+    /// Maps a line number within the configuration text to a position in the source file.
+    pub(super) fn origin_of_line(&self, line: Option<u64>) -> Origin {
+        let offset = line.filter(|_| self.lines_match_file);
+        let offset = offset.map_or(0, |line| line.saturating_sub(1));
+        Origin::at_line(&self.file, self.first_line + offset)
     }
 
-    /// Reads it.
-    pub(super) fn read(&self, findings: &mut Findings) -> Option<Config> {
+    /// Parses the configuration text. Reports the error and returns `None` if the text is invalid.
+    pub(super) fn parse(&self, diagnostics: &mut Diagnostics) -> Option<Config> {
         match yaml::parse(&self.text, 1) {
             Ok(config) => Some(config),
             Err(error) => {
-                let origin = self.origin(error.line);
+                let origin = self.origin_of_line(error.line);
                 let remedy = "write it in the format of MetalLB 0.12";
-                findings.problem(&origin, &self.object, error.what, remedy);
+                diagnostics.add_problem(&origin, &self.object_label, error.message, remedy);
                 None
             }
         }

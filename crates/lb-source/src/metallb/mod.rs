@@ -1,7 +1,8 @@
-//! MetalLB's kinds → pools and advertisements of [`desired`](lb_model).
+//! Translates MetalLB's custom resources into the pools, advertisements and BGP peers of the
+//! [`desired`](lb_node::desired) state.
 //!
-//! [`types`] and [`bgp`] hold the kinds of `metallb.io` as they are written; [`legacy`] is
-//! the ConfigMap that they replaced, and [`convert`] turns it into them.
+//! [`types`] and [`bgp`] define the `metallb.io` resources. [`legacy`] handles the ConfigMap that
+//! they replaced, and [`convert`] converts that ConfigMap into custom resources.
 
 mod advertisements;
 pub mod bgp;
@@ -21,40 +22,42 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta},
 };
 use kube_core::Selector;
-use lb_model::{Advertisement, Labels, Pool, RouteAdvertisement, Router};
+use lb_model::{BgpAdvertisementConfig, BgpPeerConfig, L2AdvertisementConfig, Labels, Pool};
 
 use self::{
     bgp::{BfdProfile, BgpAdvertisement, BgpPeer, Community},
-    password_secret::Credential,
+    password_secret::PasswordSecret,
     types::{IpAddressPool, L2Advertisement},
 };
 use super::{
-    About, Findings, Origin,
-    object::{Sourced, is_name},
-    rules::Objection,
+    Diagnostics, ObjectReporter, Origin,
+    object::{Sourced, is_valid_name},
+    rules::ValidationError,
 };
 
-/// MetalLB's annotation of a Service that says which pool its address is of.
-pub const FROM_POOL: &str = "metallb.io/ip-allocated-from-pool";
+/// MetalLB's Service annotation that names the pool from which the Service's address was allocated.
+pub const ALLOCATED_FROM_POOL: &str = "metallb.io/ip-allocated-from-pool";
 
-/// Where MetalLB's objects are unless they say otherwise.
+/// The default namespace of MetalLB's objects.
 pub const NAMESPACE: &str = "metallb-system";
-/// Every namespace has its name as a label, whether or not its object is written so.
+/// The label that Kubernetes sets to the namespace's name on every namespace, even if the manifest
+/// omits it.
 const NAME_LABEL: &str = "kubernetes.io/metadata.name";
 
-/// What the objects say of the LAN.
+/// The validated address pools, L2 and BGP advertisements, BGP peers and namespace labels, each by
+/// object name.
 #[derive(Debug, Default)]
-pub(super) struct Lan {
+pub(super) struct MetalLbConfig {
     pub(super) pools: BTreeMap<String, Pool>,
-    pub(super) advertisements: BTreeMap<String, Advertisement>,
-    pub(super) routers: BTreeMap<String, Router>,
-    pub(super) routes: BTreeMap<String, RouteAdvertisement>,
-    /// Labels of the namespaces that have an object.
+    pub(super) l2_advertisements: BTreeMap<String, L2AdvertisementConfig>,
+    pub(super) bgp_peers: BTreeMap<String, BgpPeerConfig>,
+    pub(super) bgp_advertisements: BTreeMap<String, BgpAdvertisementConfig>,
+    /// The labels of each namespace for which a Namespace object exists.
     namespaces: BTreeMap<String, Labels>,
 }
 
-impl Lan {
-    /// The labels of a namespace, as far as they are known.
+impl MetalLbConfig {
+    /// Returns the labels of a namespace. Without a Namespace object, only the name label is known.
     pub(super) fn namespace_labels(&self, namespace: &str) -> Labels {
         let mut labels = self.namespaces.get(namespace).cloned().unwrap_or_default();
         let name = || namespace.to_owned();
@@ -63,85 +66,106 @@ impl Lan {
     }
 }
 
-/// The objects as they are written.
+/// The MetalLB resources, Secrets and Namespaces to translate, before validation.
 #[derive(Default)]
-pub(super) struct Written<'a> {
+pub(super) struct InputObjects<'a> {
     pub(super) pools: Vec<&'a Sourced<IpAddressPool>>,
-    pub(super) advertisements: Vec<&'a Sourced<L2Advertisement>>,
+    pub(super) l2_advertisements: Vec<&'a Sourced<L2Advertisement>>,
     pub(super) peers: Vec<&'a Sourced<BgpPeer>>,
-    pub(super) routes: Vec<&'a Sourced<BgpAdvertisement>>,
+    pub(super) bgp_advertisements: Vec<&'a Sourced<BgpAdvertisement>>,
     pub(super) communities: Vec<&'a Sourced<Community>>,
-    pub(super) profiles: Vec<&'a Sourced<BfdProfile>>,
-    pub(super) credentials: Vec<&'a Sourced<Credential>>,
+    pub(super) bfd_profiles: Vec<&'a Sourced<BfdProfile>>,
+    pub(super) password_secrets: Vec<&'a Sourced<PasswordSecret>>,
     pub(super) namespaces: Vec<&'a Sourced<Namespace>>,
 }
 
-/// Reads all of them.
-pub(super) fn read(written: Written<'_>, findings: &mut Findings) -> Lan {
-    let namespaces = written.namespaces.into_iter().filter_map(|it| {
-        let metadata = &it.object.metadata;
+/// Validates and translates all MetalLB resources, and reports their errors and warnings.
+pub(super) fn translate(inputs: InputObjects<'_>, diagnostics: &mut Diagnostics) -> MetalLbConfig {
+    let namespaces = inputs.namespaces.into_iter().filter_map(|namespace| {
+        let metadata = &namespace.object.metadata;
         let labels = metadata.labels.clone().unwrap_or_default();
         Some((metadata.name.clone()?, labels))
     });
     let namespaces: BTreeMap<_, _> = namespaces.collect();
-    let objects = named("IPAddressPool", written.pools, |it| &it.metadata, findings);
-    let advertisements = named(
+    let objects = index_by_name(
+        "IPAddressPool",
+        inputs.pools,
+        |pool| &pool.metadata,
+        diagnostics,
+    );
+    let advertisements = index_by_name(
         "L2Advertisement",
-        written.advertisements,
-        |it| &it.metadata,
-        findings,
+        inputs.l2_advertisements,
+        |advertisement| &advertisement.metadata,
+        diagnostics,
     );
-    let peers = named("BGPPeer", written.peers, |it| &it.metadata, findings);
-    let routes = named(
+    let peers = index_by_name("BGPPeer", inputs.peers, |peer| &peer.metadata, diagnostics);
+    let routes = index_by_name(
         "BGPAdvertisement",
-        written.routes,
-        |it| &it.metadata,
-        findings,
+        inputs.bgp_advertisements,
+        |advertisement| &advertisement.metadata,
+        diagnostics,
     );
-    let communities = named(
+    let communities = index_by_name(
         "Community",
-        written.communities,
-        |it| &it.metadata,
-        findings,
+        inputs.communities,
+        |community| &community.metadata,
+        diagnostics,
     );
-    let known = pools::read(&objects, !namespaces.is_empty(), findings);
-    let advertisements = advertisements::read(&advertisements, &known, findings);
-    let profiles = named("BFDProfile", written.profiles, |it| &it.metadata, findings);
-    let routers = bgp_config::read(&peers, &profiles, &written.credentials, findings);
-    let routes = bgp_config::routes(&routes, &known, &communities, findings);
-    let told = routes.values().flat_map(|it| &it.pools);
-    let told = told.chain(advertisements.values().flat_map(|it| &it.pools));
-    unannounced(&objects, &known, &told.collect(), findings);
-    Lan {
-        pools: known,
-        advertisements,
-        routers,
-        routes,
+    let valid_pools = pools::translate_pools(&objects, !namespaces.is_empty(), diagnostics);
+    let advertisements =
+        advertisements::translate_l2_advertisements(&advertisements, &valid_pools, diagnostics);
+    let profiles = index_by_name(
+        "BFDProfile",
+        inputs.bfd_profiles,
+        |profile| &profile.metadata,
+        diagnostics,
+    );
+    let bgp_peers =
+        bgp_config::translate_peers(&peers, &profiles, &inputs.password_secrets, diagnostics);
+    let routes =
+        bgp_config::translate_bgp_advertisements(&routes, &valid_pools, &communities, diagnostics);
+    let advertised = routes
+        .values()
+        .flat_map(|advertisement| &advertisement.pools);
+    let advertised = advertised.chain(
+        advertisements
+            .values()
+            .flat_map(|advertisement| &advertisement.pools),
+    );
+    warn_about_unadvertised_pools(&objects, &valid_pools, &advertised.collect(), diagnostics);
+    MetalLbConfig {
+        pools: valid_pools,
+        l2_advertisements: advertisements,
+        bgp_peers,
+        bgp_advertisements: routes,
         namespaces,
     }
 }
 
-/// An object with what it is called in messages.
-struct Named<'a, T> {
+/// An object together with its origin and the label (`Kind namespace/name`) that identifies it in
+/// messages.
+struct LabeledObject<'a, T> {
     origin: &'a Origin,
     label: String,
     object: &'a T,
 }
 
-impl<T> Named<'_, T> {
-    fn about<'a>(&'a self, findings: &'a mut Findings) -> About<'a> {
-        findings.about(self.origin, &self.label)
+impl<T> LabeledObject<'_, T> {
+    fn reporter<'a>(&'a self, diagnostics: &'a mut Diagnostics) -> ObjectReporter<'a> {
+        diagnostics.reporter_for(self.origin, &self.label)
     }
 }
 
-/// The objects of one kind by name: MetalLB knows one namespace only.
-fn named<'a, T: 'a>(
+/// Indexes the objects of one kind by name, and reports invalid or duplicate names. The namespace
+/// is not part of the key, because MetalLB uses only one.
+fn index_by_name<'a, T: 'a>(
     kind: &str,
     objects: impl IntoIterator<Item = &'a Sourced<T>>,
     metadata: impl Fn(&T) -> &ObjectMeta,
-    findings: &mut Findings,
-) -> BTreeMap<String, Named<'a, T>> {
-    let mut index: BTreeMap<String, Named<'a, T>> = BTreeMap::new();
+    diagnostics: &mut Diagnostics,
+) -> BTreeMap<String, LabeledObject<'a, T>> {
+    let mut index: BTreeMap<String, LabeledObject<'a, T>> = BTreeMap::new();
     for Sourced { origin, object } in objects {
         let metadata = metadata(object);
         let namespace = metadata.namespace.as_deref().unwrap_or("default");
@@ -150,51 +174,57 @@ fn named<'a, T: 'a>(
             "{kind} {namespace}/{}",
             if name.is_empty() { "?" } else { &name }
         );
-        if !is_name(&name) {
-            let what = "metadata.name is missing, or Kubernetes does not accept it";
+        if !is_valid_name(&name) {
+            let message = "metadata.name is missing, or Kubernetes does not accept it";
             let remedy = "use lower-case letters, digits, `-` and `.`";
-            findings.problem(origin, &label, what, remedy);
+            diagnostics.add_problem(origin, &label, message, remedy);
             continue;
         }
         match index.entry(name) {
             Entry::Vacant(entry) => {
-                entry.insert(Named {
+                entry.insert(LabeledObject {
                     origin,
                     label,
                     object,
                 });
             }
             Entry::Occupied(entry) => {
-                let what = format!(
-                    "another one of this name is defined at {}",
+                let message = format!(
+                    "another object with this name is defined at {}",
                     entry.get().origin
                 );
                 let remedy = "remove or rename one of the two";
-                findings.conflict(origin, &label, &entry.get().label, what, remedy);
+                diagnostics.add_conflict(origin, &label, &entry.get().label, message, remedy);
             }
         }
     }
     index
 }
 
-/// Reads label selectors; each that cannot be is a problem.
-fn selectors(
+/// Parses the label selectors in `spec.<field>`. Reports each invalid selector as an error and
+/// omits it.
+fn parse_selectors(
     field: &str,
-    written: Option<&Vec<LabelSelector>>,
-    about: &mut About<'_>,
+    label_selectors: Option<&Vec<LabelSelector>>,
+    reporter: &mut ObjectReporter<'_>,
 ) -> Vec<Selector> {
-    let written = written.into_iter().flatten().enumerate();
-    written
-        .filter_map(|(i, it)| about.read_in(&format!("spec.{field}[{i}]"), selector(it)))
+    let label_selectors = label_selectors.into_iter().flatten().enumerate();
+    label_selectors
+        .filter_map(|(i, label_selector)| {
+            reporter.ok_or_report_field(
+                &format!("spec.{field}[{i}]"),
+                parse_selector(label_selector),
+            )
+        })
         .collect()
 }
 
-pub(super) fn selector(written: &LabelSelector) -> Result<Selector, Objection> {
-    let refused = |what| Objection::new(what, "write a Kubernetes labelSelector");
-    for requirement in written.match_expressions.iter().flatten() {
+pub(super) fn parse_selector(label_selector: &LabelSelector) -> Result<Selector, ValidationError> {
+    let invalid = |message| ValidationError::new(message, "write a Kubernetes labelSelector");
+    for requirement in label_selector.match_expressions.iter().flatten() {
         let operator = requirement.operator.as_str();
         let values = requirement.values.as_ref().map_or(0, Vec::len);
-        let what = match (operator, values) {
+        let message = match (operator, values) {
             ("In" | "NotIn", 1..) | ("Exists" | "DoesNotExist", 0) => continue,
             ("In" | "NotIn", 0) => format!("operator {operator} needs values"),
             ("Exists" | "DoesNotExist", _) => format!("operator {operator} takes no values"),
@@ -202,21 +232,21 @@ pub(super) fn selector(written: &LabelSelector) -> Result<Selector, Objection> {
                 "operator `{operator}` does not exist: there are In, NotIn, Exists and DoesNotExist"
             ),
         };
-        return Err(refused(what));
+        return Err(invalid(message));
     }
-    Selector::try_from(written.clone()).map_err(|error| refused(error.to_string()))
+    Selector::try_from(label_selector.clone()).map_err(|error| invalid(error.to_string()))
 }
 
-/// Notes the pools whose addresses nobody is `told`.
-fn unannounced(
-    pools: &BTreeMap<String, Named<'_, IpAddressPool>>,
-    known: &BTreeMap<String, Pool>,
-    told: &BTreeSet<&String>,
-    findings: &mut Findings,
+/// Warns about each pool that no L2Advertisement or BGPAdvertisement selects.
+fn warn_about_unadvertised_pools(
+    pools: &BTreeMap<String, LabeledObject<'_, IpAddressPool>>,
+    valid_pools: &BTreeMap<String, Pool>,
+    advertised: &BTreeSet<&String>,
+    diagnostics: &mut Diagnostics,
 ) {
     for (name, pool) in pools {
-        if known.contains_key(name) && !told.contains(name) {
-            pool.about(findings).note(
+        if valid_pools.contains_key(name) && !advertised.contains(name) {
+            pool.reporter(diagnostics).warn(
                 "no L2Advertisement or BGPAdvertisement selects it: Naru gives out and serves its \
                  addresses, but does not announce them",
             );

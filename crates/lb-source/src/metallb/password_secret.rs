@@ -1,4 +1,4 @@
-//! Secrets that BGPPeers name, as much of them as counts.
+//! The Secrets that hold BGP passwords, reduced to their metadata and password.
 
 use std::borrow::Cow;
 
@@ -8,43 +8,43 @@ use k8s_openapi::{
 };
 use lb_model::Password;
 
-use crate::object::{Key, Object, since};
+use crate::object::{KubeObject, ObjectKey, last_modified};
 
-/// The type of such Secrets.
-pub(crate) const TYPE: &str = "kubernetes.io/basic-auth";
-/// Where the password stands.
-const KEY: &str = "password";
+/// The Kubernetes Secret type that a BGP password Secret must have.
+pub(crate) const SECRET_TYPE: &str = "kubernetes.io/basic-auth";
+/// The key of the password in the Secret's `data` or `stringData`.
+const PASSWORD_KEY: &str = "password";
 
-/// A Secret with a password.
+/// A Secret that holds the password of a BGP session.
 #[derive(Clone, Debug, Default)]
-pub struct Credential {
+pub struct PasswordSecret {
     metadata: ObjectMeta,
-    /// None where it has none that is text.
+    /// The password. `None` if the Secret has no `password` key, or its value is not valid UTF-8.
     pub(super) password: Option<Password>,
 }
 
-impl From<Secret> for Credential {
+impl From<Secret> for PasswordSecret {
     fn from(secret: Secret) -> Self {
-        let plain = secret.string_data.unwrap_or_default().remove(KEY);
-        let coded = secret.data.unwrap_or_default().remove(KEY);
-        let coded = coded.and_then(|it| String::from_utf8(it.0).ok());
+        let from_string_data = secret.string_data.unwrap_or_default().remove(PASSWORD_KEY);
+        let from_data = secret.data.unwrap_or_default().remove(PASSWORD_KEY);
+        let from_data = from_data.and_then(|bytes| String::from_utf8(bytes.0).ok());
         Self {
-            password: plain.or(coded).map(Password),
+            password: from_string_data.or(from_data).map(Password),
             metadata: secret.metadata,
         }
     }
 }
 
-impl Object for Credential {
+impl KubeObject for PasswordSecret {
     fn kind_name() -> Cow<'static, str> {
         "Secret".into()
     }
 
-    fn key(&self) -> Key {
-        Key::of(&self.metadata)
+    fn key(&self) -> ObjectKey {
+        ObjectKey::from_metadata(&self.metadata)
     }
 
-    fn since(&self) -> Option<&Time> {
-        since(&self.metadata)
+    fn last_modified(&self) -> Option<&Time> {
+        last_modified(&self.metadata)
     }
 }

@@ -1,52 +1,65 @@
-//! IPAddressPools → [`Pool`]s, no two of which share an address.
+//! Translates IPAddressPools into [`Pool`]s, and checks that no address belongs to two pools.
 
 use std::collections::BTreeMap;
 
-use lb_model::{AddressRange, Pool, ServiceAllocation, is_suffix};
+use lb_model::{AddressRange, Pool, ServiceAllocation, is_ipv6_suffix};
 
 use super::{
-    Named, range, selectors,
+    LabeledObject, parse_selectors, range,
     types::{IpAddressPool, ServiceAllocationSpec},
 };
-use crate::{About, Findings};
+use crate::{Diagnostics, ObjectReporter};
 
-/// Annotations, because MetalLB's schema has no fields for them. Each names an interface.
-const PREFIX_FROM: &str = "naru.dev/prefix-from";
-const DHCP: &str = "naru.dev/dhcp";
+/// Naru's pool annotations; the value of each is an interface name. They are annotations because
+/// MetalLB's schema has no such fields.
+const PREFIX_FROM_ANNOTATION: &str = "naru.dev/prefix-from";
+const DHCP_ANNOTATION: &str = "naru.dev/dhcp";
 
-/// Reads them; those with problems are there too, so that what names them finds them.
-pub(super) fn read(
-    objects: &BTreeMap<String, Named<'_, IpAddressPool>>,
+/// Validates and translates the IPAddressPools. The result includes invalid pools, so that
+/// references to them still resolve.
+pub(super) fn translate_pools(
+    objects: &BTreeMap<String, LabeledObject<'_, IpAddressPool>>,
     namespaces_known: bool,
-    findings: &mut Findings,
+    diagnostics: &mut Diagnostics,
 ) -> BTreeMap<String, Pool> {
     let pools = objects.iter().map(|(name, object)| {
-        let about = &mut object.about(findings);
+        let reporter = &mut object.reporter(diagnostics);
         let spec = &object.object.spec;
         let allocation = spec.service_allocation.as_ref();
         let pool = Pool {
-            ranges: ranges(&spec.addresses, about),
+            ranges: parse_ranges(&spec.addresses, reporter),
             auto_assign: spec.auto_assign.unwrap_or(true),
             avoid_buggy_ips: spec.avoid_buggy_ips.unwrap_or(false),
-            allocation: allocation.map(|it| self::allocation(it, namespaces_known, about)),
+            allocation: allocation
+                .map(|allocation| parse_service_allocation(allocation, namespaces_known, reporter)),
             labels: object.object.metadata.labels.clone().unwrap_or_default(),
-            prefix_from: interface(object.object, PREFIX_FROM, about),
-            dhcp: interface(object.object, DHCP, about),
+            prefix_interface: parse_interface_annotation(
+                object.object,
+                PREFIX_FROM_ANNOTATION,
+                reporter,
+            ),
+            dhcp_interface: parse_interface_annotation(object.object, DHCP_ANNOTATION, reporter),
             ..Pool::default()
         };
-        check_annotations(object.object, &pool, about);
+        check_annotations(object.object, &pool, reporter);
         (name.clone(), pool)
     });
     let pools = pools.collect();
-    overlaps(objects, &pools, findings);
+    report_overlapping_ranges(objects, &pools, diagnostics);
     pools
 }
 
-fn interface(object: &IpAddressPool, key: &str, about: &mut About<'_>) -> Option<String> {
+fn parse_interface_annotation(
+    object: &IpAddressPool,
+    key: &str,
+    reporter: &mut ObjectReporter<'_>,
+) -> Option<String> {
     let name = object.metadata.annotations.as_ref()?.get(key)?.trim();
-    let forbidden = |it: char| it.is_whitespace() || it == '/' || it == ':';
-    if !(1..16).contains(&name.len()) || name.contains(forbidden) || name.parse::<bool>().is_ok() {
-        about.problem(
+    let is_forbidden =
+        |character: char| character.is_whitespace() || character == '/' || character == ':';
+    if !(1..16).contains(&name.len()) || name.contains(is_forbidden) || name.parse::<bool>().is_ok()
+    {
+        reporter.add_problem(
             format!("annotation {key}: `{name}` is not the name of an interface"),
             "name the nodes' interface, such as eth0",
         );
@@ -54,80 +67,84 @@ fn interface(object: &IpAddressPool, key: &str, about: &mut About<'_>) -> Option
     Some(name.to_owned())
 }
 
-/// Checks that annotations and ranges fit each other.
-fn check_annotations(object: &IpAddressPool, pool: &Pool, about: &mut About<'_>) {
+/// Checks that a pool's `naru.dev/` annotations are known and consistent with its address ranges.
+fn check_annotations(object: &IpAddressPool, pool: &Pool, reporter: &mut ObjectReporter<'_>) {
     for (key, _) in object.metadata.annotations.iter().flatten() {
-        if key.starts_with("naru.dev/") && ![PREFIX_FROM, DHCP].contains(&key.as_str()) {
-            about.note(format!(
-                "annotation {key} is ignored: a pool has {PREFIX_FROM} and {DHCP}"
+        if key.starts_with("naru.dev/")
+            && ![PREFIX_FROM_ANNOTATION, DHCP_ANNOTATION].contains(&key.as_str())
+        {
+            reporter.warn(format!(
+                "annotation {key} is ignored: a pool has {PREFIX_FROM_ANNOTATION} and {DHCP_ANNOTATION}"
             ));
         }
     }
     let suffixes: Vec<_> = pool
         .ranges
         .iter()
-        .filter(|it| is_suffix(it.first))
+        .filter(|range| is_ipv6_suffix(range.first))
         .collect();
-    let whole = !suffixes.is_empty() && suffixes.iter().all(|it| is_suffix(it.last));
-    match (&pool.prefix_from, suffixes.first()) {
-        (Some(_), _) if !whole => about.problem(
-            format!("annotation {PREFIX_FROM} needs a range within the last 64 bits of an address"),
+    let has_valid_suffixes =
+        !suffixes.is_empty() && suffixes.iter().all(|range| is_ipv6_suffix(range.last));
+    match (&pool.prefix_interface, suffixes.first()) {
+        (Some(_), _) if !has_valid_suffixes => reporter.add_problem(
+            format!("annotation {PREFIX_FROM_ANNOTATION} needs a range within the last 64 bits of an address"),
             "write one such as ::100-::1ff into spec.addresses",
         ),
-        (None, Some(range)) => about.note(format!(
-            "{range} has no prefix: name the interface that has it in the annotation {PREFIX_FROM}"
+        (None, Some(range)) => reporter.warn(format!(
+            "{range} has no prefix: name the interface that has it in the annotation {PREFIX_FROM_ANNOTATION}"
         )),
         _ => {}
     }
-    if pool.dhcp.is_some() && !pool.ranges.iter().any(|it| it.first.is_ipv4()) {
-        about.problem(
-            format!("it has the annotation {DHCP}, but no IPv4 range"),
+    if pool.dhcp_interface.is_some() && !pool.ranges.iter().any(|range| range.first.is_ipv4()) {
+        reporter.add_problem(
+            format!("it has the annotation {DHCP_ANNOTATION}, but no IPv4 range"),
             "write the range of the DHCP server, or its network, into spec.addresses",
         );
     }
 }
 
-fn ranges(addresses: &[String], about: &mut About<'_>) -> Vec<AddressRange> {
+fn parse_ranges(addresses: &[String], reporter: &mut ObjectReporter<'_>) -> Vec<AddressRange> {
     if addresses.is_empty() {
-        about.problem(
+        reporter.add_problem(
             "spec.addresses is empty",
             "name at least one range, such as 192.168.56.11-192.168.56.13",
         );
     }
     let ranges = addresses.iter().filter_map(|text| {
-        let (range, truncated) = about.read_in("spec.addresses", range::parse(text))?;
+        let (range, truncated) =
+            reporter.ok_or_report_field("spec.addresses", range::parse_range(text))?;
         if let Some(network) = truncated {
-            let what = format!("`{text}` has host bits set: the pool is all of {network}");
-            about.note(what);
+            let message = format!("`{text}` has host bits set: the pool is all of {network}");
+            reporter.warn(message);
         }
         Some(range)
     });
     ranges.collect()
 }
 
-fn allocation(
+fn parse_service_allocation(
     spec: &ServiceAllocationSpec,
     namespaces_known: bool,
-    about: &mut About<'_>,
+    reporter: &mut ObjectReporter<'_>,
 ) -> ServiceAllocation {
-    let mut of = |field: &str, written: &Option<_>| {
-        selectors(
+    let mut parse_field = |field: &str, label_selectors: &Option<_>| {
+        parse_selectors(
             &format!("serviceAllocation.{field}"),
-            written.as_ref(),
-            about,
+            label_selectors.as_ref(),
+            reporter,
         )
     };
-    let namespace_selectors = of("namespaceSelectors", &spec.namespace_selectors);
-    let service_selectors = of("serviceSelectors", &spec.service_selectors);
+    let namespace_selectors = parse_field("namespaceSelectors", &spec.namespace_selectors);
+    let service_selectors = parse_field("serviceSelectors", &spec.service_selectors);
     if !namespace_selectors.is_empty() && !namespaces_known {
-        about.note(
+        reporter.warn(
             "serviceAllocation.namespaceSelectors: there is no Namespace object, so only the names \
              of namespaces are known, and no other labels",
         );
     }
     let priority = spec.priority.unwrap_or(0);
     let priority = u32::try_from(priority).unwrap_or_else(|_| {
-        about.problem(
+        reporter.add_problem(
             format!("serviceAllocation.priority {priority} is out of range"),
             "write 1 for the first pool, a larger number for a later one, or 0 for the last",
         );
@@ -141,36 +158,44 @@ fn allocation(
     }
 }
 
-/// Tells of every two neighbouring ranges that have addresses in common.
-fn overlaps(
-    objects: &BTreeMap<String, Named<'_, IpAddressPool>>,
+/// Reports each address range that overlaps an earlier range, whether in the same pool or in
+/// another.
+fn report_overlapping_ranges(
+    objects: &BTreeMap<String, LabeledObject<'_, IpAddressPool>>,
     pools: &BTreeMap<String, Pool>,
-    findings: &mut Findings,
+    diagnostics: &mut Diagnostics,
 ) {
-    let mut all: Vec<(AddressRange, &String)> = pools
+    let mut sorted_ranges: Vec<(AddressRange, &String)> = pools
         .iter()
         .flat_map(|(name, pool)| pool.ranges.iter().map(move |range| (*range, name)))
         .collect();
-    all.sort();
-    // The one that reaches furthest so far: a long one may hold several later ones.
+    sorted_ranges.sort();
+    // Track the range with the highest end so far, because a long range may contain several later
+    // ones.
     let mut furthest: Option<(AddressRange, &String)> = None;
-    for (range, name) in all {
-        if let Some((other, of)) = furthest
-            && range.overlaps(&other)
+    for (range, name) in sorted_ranges {
+        if let Some((earlier_range, earlier_pool)) = furthest
+            && range.overlaps(&earlier_range)
             && let Some(object) = objects.get(name)
         {
-            let another = objects.get(of).filter(|_| of != name);
-            let (whose, against) = match another {
-                Some(Named { label, origin, .. }) => {
+            let other_pool = objects.get(earlier_pool).filter(|_| earlier_pool != name);
+            let (owner, conflicting_object) = match other_pool {
+                Some(LabeledObject { label, origin, .. }) => {
                     (format!("of {label} ({origin})"), label.as_str())
                 }
                 None => ("of the same pool".to_owned(), ""),
             };
-            let what = format!("its addresses {range} overlap {other} {whose}");
+            let message = format!("its addresses {range} overlap {earlier_range} {owner}");
             let remedy = "put each address into one pool only";
-            findings.conflict(object.origin, &object.label, against, what, remedy);
+            diagnostics.add_conflict(
+                object.origin,
+                &object.label,
+                conflicting_object,
+                message,
+                remedy,
+            );
         }
-        if furthest.is_none_or(|(other, _)| range.last > other.last) {
+        if furthest.is_none_or(|(earlier_range, _)| range.last > earlier_range.last) {
             furthest = Some((range, name));
         }
     }

@@ -1,4 +1,4 @@
-//! Ranges of addresses, as people write them.
+//! Parses the address ranges of a pool, written as a CIDR network or as `first-last`.
 
 use std::net::IpAddr;
 
@@ -6,10 +6,10 @@ use ipnet::IpNet;
 use lb_common::Family;
 use lb_model::AddressRange;
 
-use crate::rules::{self, Objection};
+use crate::rules::{self, ValidationError};
 
-/// What no client on a LAN speaks to.
-const UNUSABLE: [(&str, &str); 9] = [
+/// The networks that cannot contain VIPs, each with its description for error messages.
+const RESERVED_NETWORKS: [(&str, &str); 9] = [
     ("0.0.0.0/32", "the unspecified address"),
     ("127.0.0.0/8", "loopback addresses"),
     ("224.0.0.0/4", "multicast addresses"),
@@ -21,25 +21,25 @@ const UNUSABLE: [(&str, &str); 9] = [
     ("ff00::/8", "multicast addresses"),
 ];
 
-/// Reads a network or `first-last`; gives the network as well where the text named one of
-/// its hosts.
-pub(super) fn parse(text: &str) -> Result<(AddressRange, Option<IpNet>), Objection> {
+/// Parses a CIDR network or a `first-last` range. If the text is a CIDR with host bits set, also
+/// returns the network that it was truncated to.
+pub(super) fn parse_range(text: &str) -> Result<(AddressRange, Option<IpNet>), ValidationError> {
     let text = text.trim();
     let (range, truncated) = match text.split_once('-') {
-        Some((first, last)) => (between(text, first.trim(), last.trim())?, None),
-        None => network(text)?,
+        Some((first, last)) => (parse_bounds(text, first.trim(), last.trim())?, None),
+        None => parse_cidr(text)?,
     };
-    for (unusable, what) in UNUSABLE {
-        let Ok(unusable) = unusable.parse::<IpNet>() else {
+    for (reserved, description) in RESERVED_NETWORKS {
+        let Ok(reserved) = reserved.parse::<IpNet>() else {
             continue;
         };
-        let unusable = AddressRange {
-            first: unusable.network(),
-            last: unusable.broadcast(),
+        let reserved = AddressRange {
+            first: reserved.network(),
+            last: reserved.broadcast(),
         };
-        if range.overlaps(&unusable) {
-            return Err(Objection::new(
-                format!("`{text}` contains {what}, which cannot be virtual IPs"),
+        if range.overlaps(&reserved) {
+            return Err(ValidationError::new(
+                format!("`{text}` contains {description}, which cannot be virtual IPs"),
                 "use unicast addresses of the network that the clients reach",
             ));
         }
@@ -47,10 +47,10 @@ pub(super) fn parse(text: &str) -> Result<(AddressRange, Option<IpNet>), Objecti
     Ok((range, truncated))
 }
 
-fn between(text: &str, first: &str, last: &str) -> Result<AddressRange, Objection> {
+fn parse_bounds(text: &str, first: &str, last: &str) -> Result<AddressRange, ValidationError> {
     let address = |part: &str| {
         part.parse::<IpAddr>().map_err(|_| {
-            Objection::new(
+            ValidationError::new(
                 format!("`{text}`: `{part}` is not an IP address"),
                 "write a range as 192.168.56.11-192.168.56.13, or a network as 192.168.56.0/28",
             )
@@ -58,13 +58,13 @@ fn between(text: &str, first: &str, last: &str) -> Result<AddressRange, Objectio
     };
     let (first, last) = (address(first)?, address(last)?);
     if Family::of(first) != Family::of(last) {
-        return Err(Objection::new(
+        return Err(ValidationError::new(
             format!("`{text}` begins with an address of one family and ends with one of the other"),
             "write one range for each family",
         ));
     }
     if first > last {
-        return Err(Objection::new(
+        return Err(ValidationError::new(
             format!("`{text}` ends before it begins"),
             format!("write {last}-{first}"),
         ));
@@ -72,38 +72,41 @@ fn between(text: &str, first: &str, last: &str) -> Result<AddressRange, Objectio
     Ok(AddressRange { first, last })
 }
 
-fn network(text: &str) -> Result<(AddressRange, Option<IpNet>), Objection> {
+fn parse_cidr(text: &str) -> Result<(AddressRange, Option<IpNet>), ValidationError> {
     if let Ok(ip) = text.parse::<IpAddr>() {
-        let what = format!("`{text}` is an address, not a network or a range");
-        return Err(Objection::new(what, format!("write {}", IpNet::from(ip))));
+        let message = format!("`{text}` is an address, not a network or a range");
+        return Err(ValidationError::new(
+            message,
+            format!("write {}", IpNet::from(ip)),
+        ));
     }
-    let written: IpNet = text.parse().map_err(|_| {
-        Objection::new(
+    let parsed: IpNet = text.parse().map_err(|_| {
+        ValidationError::new(
             format!("`{text}` is neither a network nor a range of addresses"),
             "write 192.168.56.0/28 or 192.168.56.11-192.168.56.13",
         )
     })?;
-    let network = rules::network(text)?;
+    let network = rules::parse_cidr(text)?;
     let range = AddressRange {
         first: network.network(),
         last: network.broadcast(),
     };
-    Ok((range, (written != network).then_some(network)))
+    Ok((range, (parsed != network).then_some(network)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cases::cases;
+    use crate::cases::parse_cases;
 
     #[test]
-    fn networks_and_ranges_are_read_and_what_is_wrong_with_one_is_said() {
-        let says = |text: &str| match parse(text) {
+    fn valid_ranges_are_parsed_and_invalid_ranges_get_a_specific_error() {
+        let parse_to_string = |text: &str| match parse_range(text) {
             Ok((range, None)) => range.to_string(),
             Ok((range, Some(network))) => format!("{range} of {network}"),
-            Err(objection) => objection.to_string(),
+            Err(error) => error.to_string(),
         };
-        for [text, expected] in cases(
+        for [text, expected] in parse_cases(
             "192.168.56.16/30 | 192.168.56.16-192.168.56.19
             192.168.56.18/30 | 192.168.56.16-192.168.56.19 of 192.168.56.16/30
             fd00:56::/127 | fd00:56::-fd00:56::1
@@ -118,19 +121,22 @@ mod tests {
             192.168.56.11-13 | `192.168.56.11-13`: `13` is not an IP address; write a range as \
                 192.168.56.11-192.168.56.13, or a network as 192.168.56.0/28",
         ) {
-            assert_eq!(says(text), expected);
+            assert_eq!(parse_to_string(text), expected);
         }
         let spaced = " 192.168.56.11 - 192.168.56.13 ";
-        assert_eq!(says(spaced), "192.168.56.11-192.168.56.13");
-        let elsewhere = "which cannot be virtual IPs; \
+        assert_eq!(parse_to_string(spaced), "192.168.56.11-192.168.56.13");
+        let message_suffix = "which cannot be virtual IPs; \
                          use unicast addresses of the network that the clients reach";
-        for (text, what) in [
+        for (text, description) in [
             ("0.0.0.0/0", "the unspecified address"),
             ("126.0.0.0-128.0.0.0", "loopback addresses"),
             ("fe80::/64", "link-local addresses"),
             ("::/0", "the unspecified address"),
         ] {
-            assert_eq!(says(text), format!("`{text}` contains {what}, {elsewhere}"));
+            assert_eq!(
+                parse_to_string(text),
+                format!("`{text}` contains {description}, {message_suffix}")
+            );
         }
     }
 }

@@ -1,7 +1,7 @@
-//! The kinds of `metallb.io` that say who gets which address and who announces it.
+//! The `metallb.io` custom resources for address pools, L2 advertisements and announcement status.
 //!
-//! Fields that were not written are `None`. The specs are what a derive of
-//! `kube::CustomResource` asks for.
+//! Fields that a manifest omits are `None`. The spec types have the form that a derive of
+//! `kube::CustomResource` expects.
 
 use std::borrow::Cow;
 
@@ -12,46 +12,47 @@ use k8s_openapi::{
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// An object of a custom kind.
+/// A `metallb.io` custom resource whose spec has the type `S`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Resource<S> {
-    /// Group and version.
+pub struct MetalLbResource<S> {
+    /// The API group and version, such as `metallb.io/v1beta1`.
     pub api_version: String,
-    /// The kind's name.
+    /// The resource kind, such as `IPAddressPool`.
     pub kind: String,
-    /// Name, namespace, labels.
+    /// The standard object metadata: name, namespace, labels and annotations.
     #[serde(default)]
     pub metadata: ObjectMeta,
-    /// What its author wants. An L2Advertisement needs none: it is about everything.
+    /// The desired configuration. An L2Advertisement may omit it, and then selects all pools and
+    /// nodes.
     #[serde(default)]
     pub spec: S,
-    /// What a controller wrote back; not used.
+    /// The status that a controller has written. It has no effect on the configuration.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub status: Option<serde_json::Value>,
 }
 
-/// What tells a custom kind by its spec.
-pub trait Spec {
-    /// The kind's name.
+/// Associates a spec type with the API names of its resource kind.
+pub trait ResourceSpec {
+    /// The name of the resource kind, such as `IPAddressPool`.
     const KIND: &'static str;
-    /// The same of several, as it stands in addresses of the API.
+    /// The lower-case plural name used in API paths, such as `ipaddresspools`.
     const PLURAL: &'static str;
-    /// The newest version.
+    /// The newest API version of the kind.
     const VERSION: &'static str = "v1beta1";
 }
 
-impl Spec for IpAddressPoolSpec {
+impl ResourceSpec for IpAddressPoolSpec {
     const KIND: &'static str = "IPAddressPool";
     const PLURAL: &'static str = "ipaddresspools";
 }
 
-impl Spec for L2AdvertisementSpec {
+impl ResourceSpec for L2AdvertisementSpec {
     const KIND: &'static str = "L2Advertisement";
     const PLURAL: &'static str = "l2advertisements";
 }
 
-impl<S: Spec> kube_core::Resource for Resource<S> {
+impl<S: ResourceSpec> kube_core::Resource for MetalLbResource<S> {
     type DynamicType = ();
     type Scope = NamespaceResourceScope;
 
@@ -80,141 +81,145 @@ impl<S: Spec> kube_core::Resource for Resource<S> {
     }
 }
 
-impl Spec for ServiceL2StatusSpec {
+impl ResourceSpec for ServiceL2StatusSpec {
     const KIND: &'static str = "ServiceL2Status";
     const PLURAL: &'static str = "servicel2statuses";
 }
 
-impl Spec for ServiceBgpStatusSpec {
+impl ResourceSpec for ServiceBgpStatusSpec {
     const KIND: &'static str = "ServiceBGPStatus";
     const PLURAL: &'static str = "servicebgpstatuses";
 }
 
-/// Addresses for Services of type LoadBalancer.
-pub type IpAddressPool = Resource<IpAddressPoolSpec>;
+/// The IPAddressPool resource: addresses to allocate to Services of type LoadBalancer.
+pub type IpAddressPool = MetalLbResource<IpAddressPoolSpec>;
 
-/// How the addresses of pools are announced on the LAN.
-pub type L2Advertisement = Resource<L2AdvertisementSpec>;
+/// The L2Advertisement resource: selects the pools that are announced by ARP and NDP, and the nodes
+/// that announce them.
+pub type L2Advertisement = MetalLbResource<L2AdvertisementSpec>;
 
-/// Which node announces the addresses of a Service; agents write it.
-pub type ServiceL2Status = Resource<ServiceL2StatusSpec>;
+/// The ServiceL2Status resource, in which an agent records that its node announces a Service.
+pub type ServiceL2Status = MetalLbResource<ServiceL2StatusSpec>;
 
-/// The addresses of an IPAddressPool, and who may have them.
+/// The addresses of an IPAddressPool, and the Services that may use them.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct IpAddressPoolSpec {
-    /// Networks (`192.168.56.0/28`) and ranges (`192.168.56.11-192.168.56.13`).
+    /// The pool's addresses, as CIDR networks (`192.168.56.0/28`) or ranges
+    /// (`192.168.56.11-192.168.56.13`).
     #[schemars(length(min = 1))]
     pub addresses: Vec<String>,
-    /// Whether Services get one without asking for this pool; true unless said.
+    /// Whether to allocate addresses to Services that do not request this pool. Defaults to true.
     pub auto_assign: Option<bool>,
-    /// Whether to leave out IPv4 addresses that end in .0 or .255; false unless said.
+    /// Whether to skip IPv4 addresses that end in .0 or .255. Defaults to false.
     #[serde(rename = "avoidBuggyIPs")]
     pub avoid_buggy_ips: Option<bool>,
-    /// Which Services may have one; unsaid: all.
+    /// Restricts the pool to certain namespaces or Services. By default, every Service may use it.
     pub service_allocation: Option<ServiceAllocationSpec>,
 }
 
-/// Whom a pool is for.
+/// Restricts a pool to certain namespaces or Services, and sets its priority.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ServiceAllocationSpec {
-    /// Pools with a lower one come first; 0 comes last.
+    /// The pool's priority. Pools with a lower value are tried first; 0 is tried last.
     pub priority: Option<i64>,
-    /// Namespaces by name.
+    /// The names of the namespaces whose Services may use the pool.
     pub namespaces: Option<Vec<String>>,
-    /// Namespaces by label.
+    /// Label selectors for the namespaces whose Services may use the pool.
     pub namespace_selectors: Option<Vec<LabelSelector>>,
-    /// Services by label.
+    /// Label selectors for the Services that may use the pool.
     pub service_selectors: Option<Vec<LabelSelector>>,
 }
 
-/// What an L2Advertisement is about: all pools, by all nodes, unless it says less.
+/// Selects the pools to announce by ARP and NDP, and the nodes that announce them. An empty spec
+/// selects all pools and all nodes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct L2AdvertisementSpec {
-    /// Pools by name; without these and selectors: all pools.
+    /// The names of the pools to announce. If neither names nor pool selectors are set, all pools
+    /// are announced.
     pub ip_address_pools: Option<Vec<String>>,
-    /// Pools by label.
+    /// Label selectors for the pools to announce.
     pub ip_address_pool_selectors: Option<Vec<LabelSelector>>,
-    /// The nodes that may announce; unsaid: all.
+    /// Label selectors for the nodes that may announce. Defaults to all nodes.
     pub node_selectors: Option<Vec<LabelSelector>>,
-    /// The interfaces to announce on; unsaid: all.
+    /// The interfaces to announce on. Defaults to all interfaces.
     pub interfaces: Option<Vec<String>>,
-    /// The Services that it is about; unsaid: all.
+    /// Label selectors for the Services to announce. Defaults to all Services.
     pub service_selectors: Option<Vec<LabelSelector>>,
-    /// The nodes that should rather announce than others.
+    /// Weighted label selectors for the nodes to prefer when the announcing node is elected.
     pub preferred_node_selectors: Option<Vec<PreferredNodeSelector>>,
 }
 
-/// A weight for nodes of some labels.
+/// A preference weight for the nodes that match a label selector.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct PreferredNodeSelector {
-    /// 1 to 100.
+    /// The weight of the preference, from 1 to 100. Nodes with a higher weight are preferred.
     #[schemars(range(min = 1, max = 100))]
     pub weight: i64,
-    /// The nodes.
+    /// The label selector for the nodes that get this weight.
     pub preference: LabelSelector,
 }
 
-/// Nobody wants anything of a ServiceL2Status: it tells.
+/// Empty: a ServiceL2Status only reports status.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct ServiceL2StatusSpec {}
 
-/// Nobody wants anything of a ServiceBGPStatus: it tells.
+/// Empty: a ServiceBGPStatus only reports status.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct ServiceBgpStatusSpec {}
 
-/// What a controller writes into an [`IpAddressPool`].
+/// The address counters of an IPAddressPool, written by the controller.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct IpAddressPoolStatus {
-    /// IPv4 addresses that were given out.
+    /// The number of IPv4 addresses that are allocated.
     #[serde(rename = "assignedIPv4")]
     pub assigned_v4: i64,
-    /// IPv6 addresses that were given out.
+    /// The number of IPv6 addresses that are allocated.
     #[serde(rename = "assignedIPv6")]
     pub assigned_v6: i64,
-    /// IPv4 addresses that are left.
+    /// The number of IPv4 addresses that are still available.
     #[serde(rename = "availableIPv4")]
     pub available_v4: i64,
-    /// IPv6 addresses that are left.
+    /// The number of IPv6 addresses that are still available.
     #[serde(rename = "availableIPv6")]
     pub available_v6: i64,
 }
 
-/// What an agent writes into a [`ServiceL2Status`].
+/// Reports which node announces a Service by ARP and NDP. Written by that node's agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct AnnouncedStatus {
-    /// The node that announces.
+pub struct L2AnnouncementStatus {
+    /// The name of the node that announces the Service.
     pub node: String,
-    /// The Service.
+    /// The name of the announced Service.
     pub service_name: String,
-    /// Its namespace.
+    /// The namespace of the announced Service.
     pub service_namespace: String,
-    /// The interfaces that it announces on; none: all.
+    /// The interfaces on which the node announces the Service. Empty means all interfaces.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub interfaces: Vec<AnnouncedInterface>,
 }
 
-/// An interface by its name.
+/// A network interface on which a Service is announced.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AnnouncedInterface {
-    /// Its name.
+    /// The name of the interface, such as `eth0`.
     pub name: String,
 }
 
-/// What an agent writes into a ServiceBGPStatus.
+/// Reports the BGP peers to which a node advertises a Service. Written by that node's agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct RoutedStatus {
-    /// The node that tells routers.
+pub struct BgpAnnouncementStatus {
+    /// The name of the node that advertises the Service by BGP.
     pub node: String,
-    /// The Service.
+    /// The name of the advertised Service.
     pub service_name: String,
-    /// Its namespace.
+    /// The namespace of the advertised Service.
     pub service_namespace: String,
-    /// The routers that it tells, by the names of their BGPPeers.
+    /// The names of the BGPPeers to which the node advertises the Service.
     pub peers: Vec<String>,
 }

@@ -1,5 +1,6 @@
-//! DHCP leases of Services. One node looks after each: the one that announces its address, or else the
-//! first by name. It alone extends or ends the lease, and the others hear of that by gossip.
+//! DHCP leases for Service addresses. One node manages each lease: the node that announces the
+//! address, or else the first node by name. Only that node renews or releases the lease, and the
+//! others learn the result by gossip.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,146 +8,199 @@ use std::{
     time::{Duration, Instant, UNIX_EPOCH},
 };
 
-use lb_model::Desired;
-use lb_node::dhcp::{Client, DhcpError, Grant, PATIENCE, mac_of};
+use lb_model::DesiredState;
+use lb_node::dhcp::{Client, DhcpError, GrantedLease, REQUEST_TIMEOUT_SECS, derive_client_mac};
 use tokio::task::JoinSet;
 
 use crate::{
-    agent::{host::links::Links, peer::members::Cluster},
-    ipam::{DhcpLease, Lessee},
+    agent::{host::links::Links, peer::members::GossipState},
+    ipam::{DhcpClientConfig, DhcpLease},
 };
 
-/// Exchanges at a time: each has a socket.
-const AT_ONCE: usize = 16;
-/// The least and the most seconds between a failure and the next attempt.
-const RETRY: (u64, u64) = (2, 60);
-/// Seconds to wait after an address was declined (RFC 2131, section 3.1).
-const DECLINED: u64 = 10;
-/// Seconds for which the lease of a Service that is gone is remembered.
-const REMEMBERED: u64 = 3600;
+/// Maximum number of concurrent DHCP exchanges. Each one uses a socket.
+const MAX_CONCURRENT_EXCHANGES: usize = 16;
+/// Minimum and maximum delay in seconds between a failed DHCP exchange and the next attempt.
+const RETRY_DELAY_RANGE_SECS: (u64, u64) = (2, 60);
+/// Seconds to wait after a DHCPDECLINE before requesting a new address (RFC 2131, section 3.1).
+const DECLINE_DELAY_SECS: u64 = 10;
+/// Seconds for which the lease record of a deleted Service is retained.
+const RECORD_RETENTION_SECS: u64 = 3600;
 
-/// How an exchange has ended for a client.
-pub(crate) type Outcome = (String, Result<Grant, DhcpError>);
+/// The name of a DHCP client, and the result of its exchange with the server.
+pub(crate) type DhcpExchangeResult = (String, Result<GrantedLease, DhcpError>);
 
-/// The leases, by client.
+/// The DHCP leases of all Services, and the exchanges that this node runs to acquire and renew
+/// them.
 #[derive(Default)]
-pub(crate) struct Leases {
-    /// What all nodes know.
-    pub(crate) records: BTreeMap<String, DhcpLease>,
-    /// Those that this node looks after.
-    duties: BTreeMap<String, Duty>,
-    exchanges: JoinSet<Outcome>,
+pub(crate) struct DhcpLeases {
+    /// The lease records by client name, replicated to all nodes by gossip.
+    pub(crate) records_by_client: BTreeMap<String, DhcpLease>,
+    /// The leases that this node is responsible for renewing, by client name.
+    managed_leases: BTreeMap<String, ManagedLease>,
+    running_exchanges: JoinSet<DhcpExchangeResult>,
 }
 
-struct Duty {
+struct ManagedLease {
     interface: String,
-    /// When the server is asked next; none while it is.
-    due: Option<Instant>,
-    /// When the lease ends, by a clock that does not jump.
-    ends: Instant,
-    /// Why it could not be extended.
-    failure: Option<String>,
+    /// The time of the next exchange with the DHCP server. `None` while an exchange is running.
+    next_exchange_at: Option<Instant>,
+    /// The expiry time of the lease, on the monotonic clock.
+    expires_at: Instant,
+    /// The error of the last renewal attempt, if it failed.
+    renewal_error: Option<String>,
 }
 
-fn now() -> u64 {
+fn unix_time_secs() -> u64 {
     UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }
 
-fn after(seconds: u64) -> Instant {
+fn instant_after_secs(seconds: u64) -> Instant {
     Instant::now() + Duration::from_secs(seconds)
 }
 
-impl Leases {
-    /// With what an earlier agent knew.
+impl DhcpLeases {
+    /// Creates the state from the lease records that the previous agent saved.
     pub(crate) fn new(records: BTreeMap<String, DhcpLease>) -> Self {
         Self {
-            records,
+            records_by_client: records,
             ..Self::default()
         }
     }
 
-    /// Takes over what the others know better.
-    pub(crate) fn hear(&mut self, cluster: &Cluster, wanted: &BTreeMap<String, Lessee>) {
-        for (client, theirs) in cluster.others().flat_map(|(_, it)| &it.words.leases) {
-            if self.records.get(client).is_none_or(|ours| theirs > ours) {
-                self.records.insert(client.clone(), theirs.clone());
-                // Another node has ended it, so a new one is due.
-                let duty = self
-                    .duties
+    /// Adopts the gossiped lease records that are newer than the local ones, and drops old records
+    /// that no Service needs.
+    pub(crate) fn merge_gossiped_records(
+        &mut self,
+        gossip: &GossipState,
+        needed_clients: &BTreeMap<String, DhcpClientConfig>,
+    ) {
+        for (client, remote) in gossip
+            .other_members()
+            .flat_map(|(_, member)| &member.state.dhcp_leases)
+        {
+            if self
+                .records_by_client
+                .get(client)
+                .is_none_or(|local| remote > local)
+            {
+                self.records_by_client
+                    .insert(client.clone(), remote.clone());
+                // If another node has ended the lease, request a new one soon.
+                let lease = self
+                    .managed_leases
                     .get_mut(client)
-                    .filter(|_| theirs.ended.is_some());
-                if let Some(due) = duty.and_then(|it| it.due.as_mut()) {
-                    *due = after(RETRY.0).min(*due);
+                    .filter(|_| remote.end_reason.is_some());
+                if let Some(due) = lease.and_then(|lease| lease.next_exchange_at.as_mut()) {
+                    *due = instant_after_secs(RETRY_DELAY_RANGE_SECS.0).min(*due);
                 }
             }
         }
-        let now = now();
-        self.records.retain(|client, it| {
-            let valid = it.held().is_some() && it.left(now) > 0;
-            valid || wanted.contains_key(client) || now.abs_diff(it.since) < REMEMBERED
+        let now = unix_time_secs();
+        self.records_by_client.retain(|client, record| {
+            let valid = record.active_grant().is_some() && record.remaining_seconds(now) > 0;
+            valid
+                || needed_clients.contains_key(client)
+                || now.abs_diff(record.written_at) < RECORD_RETENTION_SECS
         });
     }
 
-    /// Does what is due for the leases that this node looks after.
-    pub(crate) fn tend(
+    /// Maintains the leases that this node manages: starts the acquisitions and renewals that are
+    /// due, and releases or declines addresses that are no longer needed or usable.
+    pub(crate) fn maintain_leases(
         &mut self,
-        wanted: &BTreeMap<String, Lessee>,
-        desired: &Desired,
-        cluster: &Cluster,
+        needed_clients: &BTreeMap<String, DhcpClientConfig>,
+        desired_with_network_facts: &DesiredState,
+        gossip: &GossipState,
         links: &Links,
     ) {
-        let open = |client: &str, interface: &str| {
-            let link = links.all.values().find(|it| it.name == interface);
+        let open_client = |client: &str, interface: &str| {
+            let link = links.by_index.values().find(|link| link.name == interface);
             let missing = || std::io::Error::other("no node has this interface");
             Client::open(client, link.ok_or_else(missing)?)
         };
-        let mut before = std::mem::take(&mut self.duties);
-        for (client, duty) in before.extract_if(.., |it, _| !wanted.contains_key(it)) {
-            self.give_back(&client, open(&client, &duty.interface), None);
+        let mut previously_managed = std::mem::take(&mut self.managed_leases);
+        for (client, lease) in
+            previously_managed.extract_if(.., |client, _| !needed_clients.contains_key(client))
+        {
+            self.release_or_decline(&client, open_client(&client, &lease.interface), None);
         }
-        for (client, lessee) in wanted {
-            let record = self.records.get(client).cloned().unwrap_or_default();
-            let mut held = record.held().map(|it| it.address);
-            if !looks_after(cluster, &lessee.interface, held) {
+        for (client, request) in needed_clients {
+            let record = self
+                .records_by_client
+                .get(client)
+                .cloned()
+                .unwrap_or_default();
+            let mut leased_address = record.active_grant().map(|grant| grant.address);
+            if !is_lease_managed_by_this_node(gossip, &request.interface, leased_address) {
                 continue;
             }
-            // A node that takes over asks at once: its clock may differ from the writer's.
-            let mut duty = before.remove(client).unwrap_or_else(|| Duty {
-                interface: String::new(),
-                due: Some(Instant::now()),
-                ends: after(record.left(now())),
-                failure: None,
-            });
-            duty.interface.clone_from(&lessee.interface);
-            if let Some(ip) = held.map(IpAddr::from).filter(|_| duty.due.is_some()) {
-                let used = desired.unusable.get(&ip);
-                if used.is_some() || !lessee.pool.contains(ip) {
-                    self.give_back(client, open(client, &duty.interface), used);
-                    (held, duty.due) = (None, Some(after(used.map_or(0, |_| DECLINED))));
+            // A node that takes over a lease contacts the server at once, because its clock may
+            // differ from that of the node that wrote the record.
+            let mut lease = previously_managed
+                .remove(client)
+                .unwrap_or_else(|| ManagedLease {
+                    interface: String::new(),
+                    next_exchange_at: Some(Instant::now()),
+                    expires_at: instant_after_secs(record.remaining_seconds(unix_time_secs())),
+                    renewal_error: None,
+                });
+            lease.interface.clone_from(&request.interface);
+            if let Some(ip) = leased_address
+                .map(IpAddr::from)
+                .filter(|_| lease.next_exchange_at.is_some())
+            {
+                let conflict_reason = desired_with_network_facts.unusable_addresses.get(&ip);
+                if conflict_reason.is_some() || !request.pool.contains(ip) {
+                    self.release_or_decline(
+                        client,
+                        open_client(client, &lease.interface),
+                        conflict_reason,
+                    );
+                    (leased_address, lease.next_exchange_at) = (
+                        None,
+                        Some(instant_after_secs(
+                            conflict_reason.map_or(0, |_| DECLINE_DELAY_SECS),
+                        )),
+                    );
                 }
             }
-            if duty.due.is_some_and(|it| it <= Instant::now()) && self.exchanges.len() < AT_ONCE {
-                duty.due = None;
-                let (client, opened) = (client.clone(), open(client, &duty.interface));
-                let wish = lessee.wish.or(record.grant.map(|it| it.address));
-                let wish = wish.filter(|ip| !desired.unusable.contains_key(&(*ip).into()));
-                let pool = lessee.pool.clone();
+            if lease
+                .next_exchange_at
+                .is_some_and(|due| due <= Instant::now())
+                && self.running_exchanges.len() < MAX_CONCURRENT_EXCHANGES
+            {
+                lease.next_exchange_at = None;
+                let (client, opened) = (client.clone(), open_client(client, &lease.interface));
+                let preferred_address = request
+                    .requested_ip
+                    .or(record.grant.map(|grant| grant.address));
+                let preferred_address = preferred_address.filter(|ip| {
+                    !desired_with_network_facts
+                        .unusable_addresses
+                        .contains_key(&(*ip).into())
+                });
+                let pool = request.pool.clone();
                 let exchange = async move {
-                    match held {
-                        Some(ip) => opened?.extend(ip).await,
-                        None => opened?.acquire(wish, |ip| pool.contains(ip.into())).await,
+                    match leased_address {
+                        Some(ip) => opened?.renew(ip).await,
+                        None => {
+                            opened?
+                                .acquire(preferred_address, |ip| pool.contains(ip.into()))
+                                .await
+                        }
                     }
                 };
-                self.exchanges.spawn(async { (client, exchange.await) });
+                self.running_exchanges
+                    .spawn(async { (client, exchange.await) });
             }
-            self.duties.insert(client.clone(), duty);
+            self.managed_leases.insert(client.clone(), lease);
         }
     }
 
-    /// Waits for the end of an exchange, for ever where there is none. Cancel safe.
-    pub(crate) async fn answered(&mut self) -> Outcome {
+    /// Waits for the next DHCP exchange to finish. Never completes if none is running. Cancel safe.
+    pub(crate) async fn next_exchange_result(&mut self) -> DhcpExchangeResult {
         loop {
-            match self.exchanges.join_next().await {
+            match self.running_exchanges.join_next().await {
                 Some(Ok(outcome)) => return outcome,
                 Some(Err(error)) => tracing::error!("asking a DHCP server: {error}"),
                 None => std::future::pending().await,
@@ -154,98 +208,135 @@ impl Leases {
         }
     }
 
-    /// Takes over how an exchange has ended.
-    pub(crate) fn note(&mut self, (client, outcome): Outcome) {
-        let Some(duty) = self.duties.get_mut(&client) else {
+    /// Records the result of a DHCP exchange, and schedules the renewal or the next attempt.
+    pub(crate) fn record_exchange_result(&mut self, (client, outcome): DhcpExchangeResult) {
+        let Some(lease) = self.managed_leases.get_mut(&client) else {
             return;
         };
-        let record = self.records.get(&client).cloned().unwrap_or_default();
-        let failed = duty.failure.take().is_some();
+        let record = self
+            .records_by_client
+            .get(&client)
+            .cloned()
+            .unwrap_or_default();
+        let failed_before = lease.renewal_error.take().is_some();
         let error = match outcome {
             Ok(grant) => {
-                duty.due = Some(after(u64::from(grant.renewal).max(RETRY.0)));
-                duty.ends = after(grant.seconds.into());
-                let Grant {
+                lease.next_exchange_at = Some(instant_after_secs(
+                    u64::from(grant.renewal_secs).max(RETRY_DELAY_RANGE_SECS.0),
+                ));
+                lease.expires_at = instant_after_secs(grant.lease_secs.into());
+                let GrantedLease {
                     address,
                     server,
-                    seconds,
+                    lease_secs,
                     ..
                 } = grant;
-                let mac = mac_of(&client);
+                let mac = derive_client_mac(&client);
                 tracing::info!(
-                    "DHCP client {client} ({mac}) has {address} from {server} for {seconds} s"
+                    "DHCP client {client} ({mac}) has {address} from {server} for {lease_secs} s"
                 );
-                return self.write(&client, Some(grant), None);
+                return self.update_record(&client, Some(grant), None);
             }
             Err(error) => error,
         };
-        let why = format!("on {}: {error}", duty.interface);
-        let left = duty
-            .ends
+        let reason = format!("on {}: {error}", lease.interface);
+        let remaining_secs = lease
+            .expires_at
             .saturating_duration_since(Instant::now())
             .as_secs();
-        // The last attempt must be over when the lease is.
-        let spare = left.saturating_sub(PATIENCE);
-        let goes_on = spare > RETRY.0 && !matches!(error, DhcpError::Refused(_));
-        duty.due = Some(after(RETRY.0));
-        if let Some(Grant { address, .. }) = record.held().filter(|_| goes_on) {
-            duty.due = Some(after((spare / 2).clamp(RETRY.0, RETRY.1)));
-            let failure = format!("the lease of {address} ({client}) cannot be extended {why}");
-            if !failed {
-                tracing::warn!("{failure}; it ends in {left} s");
+        // The last renewal attempt must finish before the lease expires.
+        let spare_secs = remaining_secs.saturating_sub(REQUEST_TIMEOUT_SECS);
+        let can_retry_renewal =
+            spare_secs > RETRY_DELAY_RANGE_SECS.0 && !matches!(error, DhcpError::Refused(_));
+        lease.next_exchange_at = Some(instant_after_secs(RETRY_DELAY_RANGE_SECS.0));
+        if let Some(GrantedLease { address, .. }) =
+            record.active_grant().filter(|_| can_retry_renewal)
+        {
+            lease.next_exchange_at = Some(instant_after_secs(
+                (spare_secs / 2).clamp(RETRY_DELAY_RANGE_SECS.0, RETRY_DELAY_RANGE_SECS.1),
+            ));
+            let failure = format!("the lease of {address} ({client}) cannot be extended {reason}");
+            if !failed_before {
+                tracing::warn!("{failure}; it ends in {remaining_secs} s");
             }
-            duty.failure = Some(failure);
-        } else if record.ended.as_ref() != Some(&why) {
-            self.write(&client, record.grant, Some(why));
+            lease.renewal_error = Some(failure);
+        } else if record.end_reason.as_ref() != Some(&reason) {
+            self.update_record(&client, record.grant, Some(reason));
         }
     }
 
-    /// The leases that are in danger.
-    pub(crate) fn warnings(&self) -> impl Iterator<Item = String> {
-        self.duties.values().filter_map(|it| it.failure.clone())
+    /// Returns a warning for each managed lease whose last renewal failed.
+    pub(crate) fn renewal_warnings(&self) -> impl Iterator<Item = String> {
+        self.managed_leases
+            .values()
+            .filter_map(|lease| lease.renewal_error.clone())
     }
 
-    /// Ends a lease, and tells the server if another host has `used` the address.
-    fn give_back(
+    /// Ends a lease with DHCPRELEASE, or with DHCPDECLINE if `conflict_reason` shows that the
+    /// address is unusable.
+    fn release_or_decline(
         &mut self,
         client: &str,
         opened: Result<Client, DhcpError>,
-        used: Option<&String>,
+        conflict_reason: Option<&String>,
     ) {
-        let Some(grant) = self.records.get(client).and_then(DhcpLease::held) else {
+        let Some(grant) = self
+            .records_by_client
+            .get(client)
+            .and_then(DhcpLease::active_grant)
+        else {
             return;
         };
         let ip = grant.address;
-        if let Err(error) = opened.and_then(|it| it.give_back(&grant, used.is_some())) {
-            tracing::warn!("{ip} cannot be given back, so its lease will run out: {error}");
+        if let Err(error) = opened.and_then(|dhcp_client| {
+            dhcp_client.release_or_decline(&grant, conflict_reason.is_some())
+        }) {
+            tracing::warn!(
+                "{ip} cannot be released, so its DHCP lease will expire instead: {error}"
+            );
         }
-        let why = used.map_or(String::new(), |it| format!(", because {it}"));
-        let why = format!("since {ip} was given back{why}; Naru asks for a new one");
-        self.write(client, Some(grant), Some(why));
+        let reason =
+            conflict_reason.map_or(String::new(), |conflict| format!(", because {conflict}"));
+        let reason = format!("since {ip} was released{reason}; Naru asks for a new one");
+        self.update_record(client, Some(grant), Some(reason));
     }
 
-    fn write(&mut self, client: &str, grant: Option<Grant>, ended: Option<String>) {
-        let (record, since) = (self.records.entry(client.to_owned()).or_default(), now());
-        // The time puts a grant after records that are forgotten here. An end comes only after the grant
-        // that it ends, so a node that is cut off cannot end what others have extended.
-        let least = if ended.is_none() { since } else { 0 };
+    fn update_record(
+        &mut self,
+        client: &str,
+        grant: Option<GrantedLease>,
+        end_reason: Option<String>,
+    ) {
+        let (record, since) = (
+            self.records_by_client.entry(client.to_owned()).or_default(),
+            unix_time_secs(),
+        );
+        // A grant's generation is at least the Unix time, so it supersedes records that this node
+        // has forgotten. Ending a lease only increments the generation, so an isolated node cannot
+        // end a lease that others have since renewed.
+        let min_generation = if end_reason.is_none() { since } else { 0 };
         *record = DhcpLease {
-            generation: record.generation.saturating_add(1).max(least),
-            ended,
-            since,
+            generation: record.generation.saturating_add(1).max(min_generation),
+            end_reason,
+            written_at: since,
             grant,
         };
     }
 }
 
-/// Whether this node looks after a lease.
-fn looks_after(cluster: &Cluster, interface: &str, address: Option<Ipv4Addr>) -> bool {
+/// Returns whether this node manages the lease. Nodes that have `interface` are preferred, then the
+/// node that announces `address`, then the first node by name.
+fn is_lease_managed_by_this_node(
+    gossip: &GossipState,
+    interface: &str,
+    address: Option<Ipv4Addr>,
+) -> bool {
     let announces =
-        |claims: &BTreeSet<IpAddr>| address.is_some_and(|it| claims.contains(&it.into()));
-    cluster.is_first_by(|it| {
+        |claims: &BTreeSet<IpAddr>| address.is_some_and(|address| claims.contains(&address.into()));
+    gossip.is_first_member_by(|member_state| {
         (
-            !it.prefixes.contains_key(interface),
-            !announces(&it.standing.claims),
+            !member_state.prefixes.contains_key(interface),
+            !announces(&member_state.election.claimed_vips),
         )
     })
 }

@@ -1,22 +1,30 @@
-//! The IPv6 prefixes that pools follow, as all nodes together see them.
+//! Merges the IPv6 prefixes seen by all nodes, for pools whose addresses derive from an interface's
+//! prefix.
 
 use std::{collections::BTreeMap, net::Ipv6Addr};
 
-use lb_model::{Desired, Prefixes};
+use lb_model::{DesiredState, InterfacePrefixes};
 
-/// Those of this node's interfaces that pools name. Others see by this which node can speak DHCP.
-pub(crate) fn named(own: &Prefixes, desired: &Desired) -> Prefixes {
+/// Returns the prefixes of those local interfaces that a pool names as its prefix source or for
+/// DHCP. Other nodes also infer from this which nodes can run a DHCP client.
+pub(crate) fn prefixes_of_pool_interfaces(
+    local_prefixes: &InterfacePrefixes,
+    desired: &DesiredState,
+) -> InterfacePrefixes {
     let pools = desired.pools.values();
-    let names = pools.flat_map(|it| it.prefix_from.iter().chain(&it.dhcp));
-    let found = names.filter_map(|name| Some((name.clone(), own.get(name)?.clone())));
+    let names = pools.flat_map(|pool| pool.prefix_interface.iter().chain(&pool.dhcp_interface));
+    let found = names.filter_map(|name| Some((name.clone(), local_prefixes.get(name)?.clone())));
     found.collect()
 }
 
-/// A prefix is valid while any node has it: one that has just booted knows only the new one. It is
-/// current until any node has a better one.
-pub(crate) fn merge<'a>(nodes: impl Iterator<Item = &'a Prefixes>) -> Prefixes {
+/// Merges the nodes' prefix lists for each interface, preferred prefix first. A prefix stays valid
+/// while any node has it, because a node that has just booted knows only the newest. It stays
+/// preferred until any node has a better one.
+pub(crate) fn merge_prefixes<'a>(
+    prefixes_by_node: impl Iterator<Item = &'a InterfacePrefixes>,
+) -> InterfacePrefixes {
     let mut ranks: BTreeMap<&String, BTreeMap<Ipv6Addr, usize>> = BTreeMap::new();
-    for (interface, prefixes) in nodes.flatten() {
+    for (interface, prefixes) in prefixes_by_node.flatten() {
         let ranks = ranks.entry(interface).or_default();
         for (rank, prefix) in prefixes.iter().enumerate() {
             let worst = ranks.entry(*prefix).or_default();
@@ -24,13 +32,14 @@ pub(crate) fn merge<'a>(nodes: impl Iterator<Item = &'a Prefixes>) -> Prefixes {
         }
     }
     let merged = ranks.into_iter().map(|(interface, ranks)| {
-        let mut all: Vec<Ipv6Addr> = ranks.keys().copied().collect();
-        // Home routers advertise a unique local prefix beside the provider's.
-        if !all.iter().all(Ipv6Addr::is_unique_local) {
-            all.retain(|it| !it.is_unique_local());
+        let mut prefixes: Vec<Ipv6Addr> = ranks.keys().copied().collect();
+        // Home routers advertise a unique local prefix beside the provider's. Use it only if there
+        // is no other.
+        if !prefixes.iter().all(Ipv6Addr::is_unique_local) {
+            prefixes.retain(|prefix| !prefix.is_unique_local());
         }
-        all.sort_by_key(|it| ranks.get(it));
-        (interface.clone(), all)
+        prefixes.sort_by_key(|prefix| ranks.get(prefix));
+        (interface.clone(), prefixes)
     });
     merged.collect()
 }
@@ -40,10 +49,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_that_hear_of_a_prefix_at_different_times_agree() {
+    fn nodes_that_learn_a_prefix_at_different_times_merge_to_the_same_list() {
         let eth0 = |text: &str| {
-            let prefixes = text.split_whitespace().map(|it| it.parse().unwrap());
-            Prefixes::from([("eth0".to_owned(), prefixes.collect())])
+            let prefixes = text
+                .split_whitespace()
+                .map(|prefix| prefix.parse().unwrap());
+            InterfacePrefixes::from([("eth0".to_owned(), prefixes.collect())])
         };
         for (nodes, expected) in [
             (["3fff:1::", "3fff:2:: 3fff:1::"], "3fff:2:: 3fff:1::"),
@@ -52,8 +63,8 @@ mod tests {
             (["", "fd00::"], "fd00::"),
         ] {
             let nodes = nodes.map(eth0);
-            assert_eq!(merge(nodes.iter()), eth0(expected));
-            assert_eq!(merge(nodes.iter().rev()), eth0(expected));
+            assert_eq!(merge_prefixes(nodes.iter()), eth0(expected));
+            assert_eq!(merge_prefixes(nodes.iter().rev()), eth0(expected));
         }
     }
 }

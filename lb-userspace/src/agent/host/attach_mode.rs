@@ -1,29 +1,36 @@
-//! Where XDP runs on an interface that it would not do on, whatever the driver can.
+//! Chooses between native and generic XDP for an interface. On some kinds of interface native XDP
+//! does not work correctly even if the driver supports it.
 
 use lb_node::{
     datapath::{AttachMode, DatapathError},
     net::{Link, LinkKind},
 };
 
-use super::discovery::Role;
+use super::discovery::InterfaceRole;
 
-/// Returns the mode for an interface, given that the operator has `asked` for one. `native` applies to
-/// network cards, and to an uplink that stands for cards.
+/// Returns the XDP attach mode for an interface, given the mode that the operator `requested`. A
+/// request for native XDP applies only to physical NICs, veths and uplinks.
 ///
 /// # Errors
-/// [`DatapathError::NoNativeXdp`] for a bond, where native XDP would attach and see no packet.
-pub(crate) fn of(asked: AttachMode, link: &Link, role: Role) -> Result<AttachMode, DatapathError> {
+///
+/// Returns [`DatapathError::NoNativeXdp`] if native XDP is required on a bond, where it would
+/// attach but see no packets.
+pub(crate) fn select_xdp_mode(
+    requested: AttachMode,
+    link: &Link,
+    role: InterfaceRole,
+) -> Result<AttachMode, DatapathError> {
     let name = &link.name;
-    let is_card = matches!(link.kind, LinkKind::Other | LinkKind::Veth);
-    let asked = match asked {
+    let is_nic = matches!(link.kind, LinkKind::Other | LinkKind::Veth);
+    let requested = match requested {
         _ if link.is_tunnel() => AttachMode::Generic,
-        AttachMode::Native if !is_card && role != Role::Uplink => AttachMode::Auto,
-        asked => asked,
+        AttachMode::Native if !is_nic && role != InterfaceRole::Uplink => AttachMode::Auto,
+        requested => requested,
     };
-    match (asked, link.kind) {
-        // Containers' hosts, such as those of kind and k3d.
+    match (requested, link.kind) {
+        // The node is itself a container, as with kind and k3d.
         (AttachMode::Auto, LinkKind::Veth) => tracing::info!(
-            "{name} is a virtual cable (veth): using generic XDP, because the other end may send \
+            "{name} is a veth device: using generic XDP, because the other end may send \
              packets with unfinished checksums; --attach native overrides this"
         ),
         (AttachMode::Auto, LinkKind::Bond) => tracing::info!(
@@ -36,7 +43,7 @@ pub(crate) fn of(asked: AttachMode, link: &Link, role: Role) -> Result<AttachMod
                 reason: "it is a bond, and native XDP would see only its ports".to_owned(),
             });
         }
-        _ => return Ok(asked),
+        _ => return Ok(requested),
     }
     Ok(AttachMode::Generic)
 }
@@ -47,7 +54,7 @@ mod tests {
 
     use super::*;
 
-    fn link(kind: LinkKind) -> Link {
+    fn link_of_kind(kind: LinkKind) -> Link {
         Link {
             name: "bond0".to_owned(),
             mac: Some(Mac([2, 0, 0, 0, 0, 1])),
@@ -57,37 +64,42 @@ mod tests {
     }
 
     #[test]
-    fn native_is_not_required_of_tunnels_or_of_discovered_virtual_interfaces() {
+    fn native_xdp_is_not_enforced_on_tunnels_or_discovered_virtual_interfaces() {
         use AttachMode::{Auto, Generic, Native};
-        let native = |kind, role| of(Native, &link(kind), role).unwrap();
-        assert_eq!(native(LinkKind::Tunnel, Role::Uplink), Generic);
-        assert_eq!(native(LinkKind::OtherTunnel, Role::Backends), Generic);
-        assert_eq!(native(LinkKind::Bond, Role::Backends), Generic);
-        assert_eq!(native(LinkKind::Stacked, Role::Subnet), Auto);
-        assert_eq!(native(LinkKind::Other, Role::Backends), Native);
+        let native = |kind, role| select_xdp_mode(Native, &link_of_kind(kind), role).unwrap();
+        assert_eq!(native(LinkKind::UdpTunnel, InterfaceRole::Uplink), Generic);
+        assert_eq!(
+            native(LinkKind::OtherTunnel, InterfaceRole::BackendsOnly),
+            Generic
+        );
+        assert_eq!(native(LinkKind::Bond, InterfaceRole::BackendsOnly), Generic);
+        assert_eq!(native(LinkKind::Stacked, InterfaceRole::ClientSubnet), Auto);
+        assert_eq!(native(LinkKind::Other, InterfaceRole::BackendsOnly), Native);
     }
 
     #[test]
-    fn cables_and_bonds_take_generic_xdp_unless_native_is_asked_for_which_a_bond_refuses() {
+    fn veths_and_bonds_default_to_generic_xdp_and_bonds_reject_native_xdp() {
         use AttachMode::{Auto, Generic, Native};
-        let of = |asked, kind| of(asked, &link(kind), Role::Uplink);
+        let mode_for = |requested, kind| {
+            select_xdp_mode(requested, &link_of_kind(kind), InterfaceRole::Uplink)
+        };
         for kind in [
             LinkKind::Other,
             LinkKind::Veth,
             LinkKind::Bond,
-            LinkKind::Tunnel,
+            LinkKind::UdpTunnel,
         ] {
-            assert_eq!(of(Generic, kind).unwrap(), Generic);
+            assert_eq!(mode_for(Generic, kind).unwrap(), Generic);
         }
-        assert_eq!(of(Auto, LinkKind::Other).unwrap(), Auto);
-        assert_eq!(of(Auto, LinkKind::Veth).unwrap(), Generic);
-        assert_eq!(of(Auto, LinkKind::Bond).unwrap(), Generic);
-        assert_eq!(of(Native, LinkKind::Other).unwrap(), Native);
-        assert_eq!(of(Native, LinkKind::Veth).unwrap(), Native);
-        let refused = of(Native, LinkKind::Bond).unwrap_err().to_string();
+        assert_eq!(mode_for(Auto, LinkKind::Other).unwrap(), Auto);
+        assert_eq!(mode_for(Auto, LinkKind::Veth).unwrap(), Generic);
+        assert_eq!(mode_for(Auto, LinkKind::Bond).unwrap(), Generic);
+        assert_eq!(mode_for(Native, LinkKind::Other).unwrap(), Native);
+        assert_eq!(mode_for(Native, LinkKind::Veth).unwrap(), Native);
+        let error = mode_for(Native, LinkKind::Bond).unwrap_err().to_string();
         assert!(
-            refused.contains("bond0") && refused.contains("--attach generic"),
-            "{refused}"
+            error.contains("bond0") && error.contains("--attach generic"),
+            "{error}"
         );
     }
 }

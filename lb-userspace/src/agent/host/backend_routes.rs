@@ -1,168 +1,183 @@
-//! The routes to the backends that are not known to be on this node, kept up incrementally: a change of
-//! one endpoint costs one route lookup.
+//! A cache of the routes to backends that are not known to be on this node. It is updated
+//! incrementally: a change of one endpoint costs one route lookup.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
 use lb_common::{Family, Mode};
-use lb_model::{Condition, Desired, Endpoint, Service, ServiceName, Shared, TrafficPolicy};
-use lb_node::net::{NetError, Network, Route, Routes, is_local_endpoint};
+use lb_model::{
+    DesiredState, Endpoint, EndpointCondition, PersistentMap, Service, ServiceName, TrafficPolicy,
+};
+use lb_node::net::{NetError, NetlinkClient, Route, RouteCache, is_local_endpoint};
 
-/// Addresses of removed endpoints stay until the next full lookup. One is forced after this many changes,
-/// so that they cannot pile up on a node whose network never changes.
-const MAX_CHANGES: usize = 10_000;
+/// Number of endpoint changes after which the route cache is rebuilt. Addresses of removed
+/// endpoints stay until then, and would otherwise pile up on a node whose network never changes.
+const MAX_CHANGES_BEFORE_REBUILD: usize = 10_000;
 
-/// Backends whose routes differ only in the address of the gateway.
+/// A group of backends whose routes are identical except for the gateway address.
 #[derive(Debug)]
-pub(crate) struct Group {
-    /// The route to one of them.
+pub(crate) struct RouteGroup {
+    /// The route to the first backend of the group, which represents all its backends.
     pub(crate) route: Route,
-    /// The interfaces of all next hops of that route.
+    /// The egress interfaces of all next hops of the route.
     pub(crate) interfaces: BTreeSet<u32>,
-    /// Whether the source places them on another node. Otherwise only the route says where they are.
+    /// Whether the endpoints' `nodeName` is another node. If false, they have no `nodeName`, and
+    /// only the route shows whether they are local.
     pub(crate) on_other_node: bool,
-    pub(crate) addresses: BTreeSet<IpAddr>,
+    pub(crate) backend_addresses: BTreeSet<IpAddr>,
 }
 
-/// Valid until links, addresses, routes or rules change.
+/// The cached routes to backends. The cache is valid until links, addresses, routes or routing
+/// rules change.
 #[derive(Debug, Default)]
 pub(crate) struct BackendRoutes {
-    /// The services as of the last update; `None` before the first.
-    services: Option<Shared<ServiceName, Service>>,
-    pub(crate) groups: Vec<Group>,
-    /// The virtual and external IPs of those services.
-    pub(crate) frontends: BTreeSet<IpAddr>,
-    /// Whether forwarded packets may take other routes than those in `groups`.
-    pub(crate) uncertain: bool,
-    changes: usize,
+    /// The services at the last update, used to find new endpoints. `None` before the first update.
+    last_services: Option<PersistentMap<ServiceName, Service>>,
+    pub(crate) groups: Vec<RouteGroup>,
+    /// The virtual and external IPs of all services seen since the cache was built.
+    pub(crate) frontend_ips: BTreeSet<IpAddr>,
+    /// Whether policy routing rules may send forwarded packets along other routes than the cached
+    /// ones.
+    pub(crate) has_forwarding_rules: bool,
+    changes_since_rebuild: usize,
 }
 
 impl BackendRoutes {
-    /// Looks up the routes to the endpoints that are new in `services`. Services with only cluster IPs
-    /// are left out: their sockets need no attached interface.
-    pub(crate) async fn update(
+    /// Looks up the routes to the endpoints that are new in `services`. Skips services that have
+    /// only cluster IPs, because socket-level load balancing needs no attached interface.
+    pub(crate) async fn look_up_new_endpoints(
         &mut self,
-        services: &Shared<ServiceName, Service>,
-        node: &str,
-        network: &Network,
+        services: &PersistentMap<ServiceName, Service>,
+        node_name: &str,
+        network: &NetlinkClient,
     ) -> Result<(), NetError> {
-        if self.changes > MAX_CHANGES {
+        if self.changes_since_rebuild > MAX_CHANGES_BEFORE_REBUILD {
             *self = Self::default();
         }
-        let before = self.services.clone().unwrap_or_default();
+        let previous_services = self.last_services.clone().unwrap_or_default();
         let empty = Service::default();
-        let (mut placed, mut unplaced) = (BTreeSet::new(), BTreeSet::new());
-        for (now, before) in services.exchanged(&before) {
-            let Some(now) = now.filter(|service| service.takes_packets()) else {
+        let (mut on_other_nodes, mut without_node) = (BTreeSet::new(), BTreeSet::new());
+        for (current, previous) in services.diff_values(&previous_services) {
+            let Some(current) = current.filter(|service| service.is_externally_reachable()) else {
                 continue;
             };
-            let frontends = now.frontends.iter().chain(&now.external);
-            self.frontends
+            let frontends = current
+                .frontends
+                .iter()
+                .chain(&current.external_ip_frontends);
+            self.frontend_ips
                 .extend(frontends.map(|frontend| frontend.addr.ip()));
-            let before = before.filter(|service| service.takes_packets());
-            for (address, endpoint, _) in now.exchanged(before.unwrap_or(&empty)) {
+            let previous = previous.filter(|service| service.is_externally_reachable());
+            for (address, endpoint, _) in current.diff_endpoints(previous.unwrap_or(&empty)) {
                 match endpoint.map(|endpoint| endpoint.node.as_deref()) {
-                    Some(None) => unplaced.insert(address.ip()),
-                    Some(Some(name)) if name != node => placed.insert(address.ip()),
+                    Some(None) => without_node.insert(address.ip()),
+                    Some(Some(name)) if name != node_name => on_other_nodes.insert(address.ip()),
                     _ => continue,
                 };
             }
         }
-        match self.services {
-            Some(_) => self.changes += placed.len() + unplaced.len(),
-            None => self.uncertain = network.has_forwarding_rules().await?,
+        match self.last_services {
+            Some(_) => self.changes_since_rebuild += on_other_nodes.len() + without_node.len(),
+            None => self.has_forwarding_rules = network.has_forwarding_rules().await?,
         }
-        self.insert(placed, true, network).await?;
-        self.insert(unplaced, false, network).await?;
-        self.services = Some(services.clone());
+        self.add_backends(on_other_nodes, true, network).await?;
+        self.add_backends(without_node, false, network).await?;
+        self.last_services = Some(services.clone());
         Ok(())
     }
 
-    /// Looks up the routes to these backends and adds each to its group.
-    pub(crate) async fn insert(
+    /// Looks up the routes to these backends, and adds each backend to the group with a matching
+    /// route.
+    pub(crate) async fn add_backends(
         &mut self,
         addresses: BTreeSet<IpAddr>,
         on_other_node: bool,
-        network: &Network,
+        network: &NetlinkClient,
     ) -> Result<(), NetError> {
-        let key = |route: &Route| {
+        let group_key = |route: &Route| {
             let via_gateway = route.gateway.is_some();
             (
                 route.kind,
-                route.egress,
+                route.egress_ifindex,
                 via_gateway,
                 route.preferred_source,
             )
         };
-        let mut routes = Routes::default();
-        routes.look_up(network, addresses).await?;
+        let mut routes = RouteCache::default();
+        routes.sync_addresses(network, addresses).await?;
         for (address, route) in routes.iter() {
             let mut groups = self.groups.iter_mut();
             let group = groups.find(|group| {
-                group.on_other_node == on_other_node && key(&group.route) == key(route)
+                group.on_other_node == on_other_node && group_key(&group.route) == group_key(route)
             });
             if let Some(group) = group {
-                group.addresses.insert(address);
+                group.backend_addresses.insert(address);
                 continue;
             }
             let mut interfaces = network.next_hop_interfaces(address).await?;
-            interfaces.extend(route.egress);
-            self.groups.push(Group {
+            interfaces.extend(route.egress_ifindex);
+            self.groups.push(RouteGroup {
                 route: route.clone(),
                 interfaces,
                 on_other_node,
-                addresses: BTreeSet::from([address]),
+                backend_addresses: BTreeSet::from([address]),
             });
         }
         Ok(())
     }
 
-    /// Keeps new flows away from the backends that packets cannot reach through an `attached` interface.
+    /// Marks endpoints as unhealthy if no `attached` interface leads to them, so that they get no
+    /// new flows.
     ///
-    /// A service keeps them if it has no other backend of that family. The self-test then names the
-    /// cause, and the node's own sockets still reach them.
-    pub(crate) fn exclude_unreachable(
+    /// A service keeps such endpoints if it has no other usable endpoint of that address family.
+    /// The agent's VIP checks then report the cause, and the node's own sockets still reach them.
+    pub(crate) fn exclude_unreachable_backends(
         &self,
-        desired: &mut Desired,
-        node: &str,
+        effective_desired: &mut DesiredState,
+        node_name: &str,
         attached: &BTreeSet<u32>,
         is_dsr_peer: impl Fn(&str) -> bool,
     ) {
         let groups = self.groups.iter();
-        let cut_off: Vec<&Group> = groups.filter(|group| group.is_cut_off(attached)).collect();
-        if cut_off.is_empty() || self.uncertain {
+        let unreachable_groups: Vec<&RouteGroup> = groups
+            .filter(|group| group.is_unreachable(attached))
+            .collect();
+        if unreachable_groups.is_empty() || self.has_forwarding_rules {
             return;
         }
         let is_unreachable = |service: &Service, ip: IpAddr, endpoint: &Endpoint| {
-            let elsewhere = endpoint.node.as_deref();
-            let handed_over = service.elsewhere == Mode::Dsr && elsewhere.is_some_and(&is_dsr_peer);
-            let contains = |group: &&Group| {
-                group.on_other_node == elsewhere.is_some() && group.addresses.contains(&ip)
+            let endpoint_node = endpoint.node.as_deref();
+            let uses_dsr =
+                service.remote_mode == Mode::Dsr && endpoint_node.is_some_and(&is_dsr_peer);
+            let contains = |group: &&RouteGroup| {
+                group.on_other_node == endpoint_node.is_some()
+                    && group.backend_addresses.contains(&ip)
             };
-            elsewhere != Some(node) && !handed_over && cut_off.iter().any(contains)
+            endpoint_node != Some(node_name) && !uses_dsr && unreachable_groups.iter().any(contains)
         };
-        let excluded = |service: &Service| {
+        let endpoints_to_exclude = |service: &Service| {
             let mut excluded = Vec::new();
-            let mut served = BTreeSet::new();
+            let mut served_families = BTreeSet::new();
             for (address, endpoint) in &service.endpoints {
                 if is_unreachable(service, address.ip(), endpoint) {
                     excluded.push(*address);
-                } else if endpoint.weight > 0 && endpoint.condition != Condition::Unhealthy {
-                    served.insert(Family::of(address.ip()));
+                } else if endpoint.weight > 0 && endpoint.condition != EndpointCondition::Unhealthy
+                {
+                    served_families.insert(Family::of(address.ip()));
                 }
             }
-            excluded.retain(|address| served.contains(&Family::of(address.ip())));
+            excluded.retain(|address| served_families.contains(&Family::of(address.ip())));
             excluded
         };
-        desired.services.change(
+        effective_desired.services.update_where(
             |_, service| {
-                service.takes_packets()
+                service.is_externally_reachable()
                     && service.external_policy == TrafficPolicy::Cluster
-                    && !excluded(service).is_empty()
+                    && !endpoints_to_exclude(service).is_empty()
             },
             |_, service| {
-                for address in excluded(service) {
+                for address in endpoints_to_exclude(service) {
                     if let Some(endpoint) = service.endpoints.get_mut(&address) {
-                        endpoint.condition = Condition::Unhealthy;
+                        endpoint.condition = EndpointCondition::Unhealthy;
                     }
                 }
             },
@@ -170,9 +185,9 @@ impl BackendRoutes {
     }
 }
 
-impl Group {
-    /// Whether the backends count as remote, and no attached interface leads to them.
-    pub(crate) fn is_cut_off(&self, attached: &BTreeSet<u32>) -> bool {
+impl RouteGroup {
+    /// Returns whether the group's backends are remote and no attached interface leads to them.
+    pub(crate) fn is_unreachable(&self, attached: &BTreeSet<u32>) -> bool {
         let is_local = !self.on_other_node && is_local_endpoint(&self.route, attached);
         !is_local && self.interfaces.is_disjoint(attached)
     }

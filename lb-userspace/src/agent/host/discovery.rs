@@ -1,7 +1,7 @@
-//! Selects the interfaces to attach to, and the role of each. No I/O.
+//! Selects the interfaces to attach to, and the role of each. Performs no I/O.
 //!
-//! A discovered interface stays selected for as long as it exists. Routes and backends come and go, and
-//! open connections still need the programs on the interface that their replies arrive on.
+//! A discovered interface stays selected for as long as it exists. Routes and backends come and go,
+//! but open connections still need the programs on the interface on which their replies arrive.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,145 +9,185 @@ use std::{
 };
 
 use ipnet::IpNet;
-use lb_node::net::{Link, Snapshot};
+use lb_node::net::{Link, NetworkSnapshot};
 
 use super::{
     backend_routes::BackendRoutes,
-    interfaces::{self, Interfaces},
+    interfaces::{self, InterfaceSelector},
 };
 
-/// Why Naru is attached to an interface. A later role includes the earlier ones.
+/// The reason for attaching to an interface, which determines the VIPs announced on it. Each role
+/// includes the earlier ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Role {
-    /// Only backends are behind it. Nothing is announced there.
-    Backends,
-    /// It has the node's address, a BGP peer or the subnet of a virtual IP. Only addresses of its own
-    /// subnets are announced there.
-    Subnet,
-    /// An L2Advertisement names it. Every address may be announced there.
-    Advertised,
-    /// It has or had the default route, or `--interface` names it. Every address may be announced there.
+pub(crate) enum InterfaceRole {
+    /// The interface leads only to backends. No VIP is announced on it.
+    BackendsOnly,
+    /// The interface has the node's address, leads to a BGP peer or is in the subnet of a VIP. Only
+    /// VIPs within its own subnets are announced on it.
+    ClientSubnet,
+    /// An L2Advertisement names the interface. Any VIP may be announced on it.
+    L2Advertised,
+    /// The interface has or had the default route, or `--interface` names it. Any VIP may be
+    /// announced on it.
     Uplink,
 }
 
-/// The inputs of discovery, besides links and addresses.
+/// The inputs of interface discovery, in addition to the host's links and addresses.
 #[derive(Debug)]
-pub(crate) struct Evidence<'a> {
+pub(crate) struct DiscoveryInputs<'a> {
     /// The interfaces of the default routes.
-    pub(crate) defaults: &'a [u32],
-    pub(crate) backends: &'a BackendRoutes,
+    pub(crate) default_route_interfaces: &'a [u32],
+    pub(crate) backend_routes: &'a BackendRoutes,
     /// The addresses in this node's Node object.
     pub(crate) node_addresses: BTreeSet<IpAddr>,
     /// The interfaces that lead to this node's BGP peers.
     pub(crate) bgp_interfaces: BTreeSet<u32>,
     /// The interface names in the L2Advertisements that select this node.
-    pub(crate) advertised: BTreeSet<&'a str>,
+    pub(crate) l2_advertised_interfaces: BTreeSet<&'a str>,
 }
 
-/// The interfaces that were discovered so far.
+/// The interfaces discovered so far, with their roles.
 #[derive(Debug, Default)]
-pub(crate) struct Discovery {
-    roles: BTreeMap<u32, Role>,
-    /// The name of the last default route's interface.
-    last_default: Option<String>,
+pub(crate) struct InterfaceDiscovery {
+    roles: BTreeMap<u32, InterfaceRole>,
+    /// The name of the interface that most recently had the default route.
+    last_default_route_interface: Option<String>,
 }
 
-impl Discovery {
-    /// Takes over the interfaces that an earlier agent left `attached`, so that a restart detaches none
-    /// of them. While there is no default route, those that it `announced` on stand in for it.
-    pub(crate) fn inherit(
+impl InterfaceDiscovery {
+    /// Adopts the interfaces that the previous agent left `attached`, so that a restart detaches
+    /// none of them. Those in `announced`, on which that agent announced VIPs, become uplinks in
+    /// place of a missing default route.
+    pub(crate) fn inherit_attached_interfaces(
         &mut self,
         attached: &BTreeSet<u32>,
         announced: &BTreeSet<u32>,
-        snapshot: &Snapshot,
+        snapshot: &NetworkSnapshot,
     ) {
         for link in attached
             .iter()
             .filter_map(|index| snapshot.links.get(index))
         {
             if announced.contains(&link.index) && !snapshot.is_pod_overlay(link) {
-                self.assign(link, Role::Uplink, "the previous agent announced on it");
+                self.raise_role(
+                    link,
+                    InterfaceRole::Uplink,
+                    "the previous agent announced on it",
+                );
             } else if snapshot.leads_off_host(link, true) {
-                self.assign(link, Role::Backends, "the previous agent was attached");
+                self.raise_role(
+                    link,
+                    InterfaceRole::BackendsOnly,
+                    "the previous agent was attached",
+                );
             }
         }
     }
 
-    /// Returns the interfaces to attach to, by index.
-    pub(crate) fn select(
+    /// Returns the role of every interface to attach to, by index: the discovered interfaces and
+    /// those matched by `--interface`.
+    pub(crate) fn select_interfaces(
         &mut self,
-        wanted: &[Interfaces],
-        snapshot: &Snapshot,
-        evidence: &Evidence<'_>,
-    ) -> BTreeMap<u32, Role> {
-        if interfaces::is_auto(wanted) {
-            self.discover(snapshot, evidence);
+        selectors: &[InterfaceSelector],
+        snapshot: &NetworkSnapshot,
+        inputs: &DiscoveryInputs<'_>,
+    ) -> BTreeMap<u32, InterfaceRole> {
+        if interfaces::is_discovery_enabled(selectors) {
+            self.discover_interfaces(snapshot, inputs);
         }
         let mut roles = self.roles.clone();
-        for link in interfaces::present(wanted, snapshot) {
+        for link in interfaces::matching_links(selectors, snapshot) {
             let has_clients = !snapshot.is_pod_overlay(link)
-                || wanted.len() == 1
-                || evidence.defaults.contains(&link.index)
-                || evidence.advertised.contains(link.name.as_str());
+                || selectors.len() == 1
+                || inputs.default_route_interfaces.contains(&link.index)
+                || inputs.l2_advertised_interfaces.contains(link.name.as_str());
             if has_clients {
-                roles.insert(link.index, Role::Uplink);
+                roles.insert(link.index, InterfaceRole::Uplink);
             } else {
-                roles.entry(link.index).or_insert(Role::Backends);
+                roles
+                    .entry(link.index)
+                    .or_insert(InterfaceRole::BackendsOnly);
             }
         }
         roles
     }
 
-    /// Returns the name of the default route's interface if that was deleted and nothing replaces it.
-    pub(crate) fn missing_default(&self) -> Option<&str> {
-        let replaced = self.roles.values().any(|role| *role == Role::Uplink);
-        self.last_default.as_deref().filter(|_| !replaced)
+    /// Returns the name of the default route's interface if that interface was deleted and no other
+    /// uplink replaces it.
+    pub(crate) fn missing_default_route_interface(&self) -> Option<&str> {
+        let replaced = self
+            .roles
+            .values()
+            .any(|role| *role == InterfaceRole::Uplink);
+        self.last_default_route_interface
+            .as_deref()
+            .filter(|_| !replaced)
     }
 
-    fn discover(&mut self, snapshot: &Snapshot, evidence: &Evidence<'_>) {
+    fn discover_interfaces(&mut self, snapshot: &NetworkSnapshot, inputs: &DiscoveryInputs<'_>) {
         self.roles
             .retain(|index, _| snapshot.links.contains_key(index));
         let link_at = |index: &u32| {
             let link = snapshot.links.get(index);
             link.filter(|link| !link.is_host_only())
         };
-        for link in evidence.defaults.iter().rev().filter_map(link_at) {
-            self.assign(link, Role::Uplink, "it has the default route");
-            self.last_default = Some(link.name.clone());
+        for link in inputs
+            .default_route_interfaces
+            .iter()
+            .rev()
+            .filter_map(link_at)
+        {
+            self.raise_role(link, InterfaceRole::Uplink, "it has the default route");
+            self.last_default_route_interface = Some(link.name.clone());
         }
         for link in snapshot.links.values().filter(|link| !link.is_host_only()) {
-            if self.missing_default() == Some(&link.name) {
-                self.assign(link, Role::Uplink, "it had the default route");
-            } else if evidence.advertised.contains(link.name.as_str()) {
-                self.assign(link, Role::Advertised, "an L2Advertisement names it");
+            if self.missing_default_route_interface() == Some(&link.name) {
+                self.raise_role(link, InterfaceRole::Uplink, "it had the default route");
+            } else if inputs.l2_advertised_interfaces.contains(link.name.as_str()) {
+                self.raise_role(
+                    link,
+                    InterfaceRole::L2Advertised,
+                    "an L2Advertisement names it",
+                );
             }
         }
         for address in &snapshot.addresses {
-            if evidence.node_addresses.contains(&address.addr)
+            if inputs.node_addresses.contains(&address.addr)
                 && let Some(link) = link_at(&address.interface)
             {
-                self.assign(link, Role::Subnet, "it has the node's address");
+                self.raise_role(
+                    link,
+                    InterfaceRole::ClientSubnet,
+                    "it has the node's address",
+                );
             }
         }
-        for link in evidence.bgp_interfaces.iter().filter_map(link_at) {
+        for link in inputs.bgp_interfaces.iter().filter_map(link_at) {
             if snapshot.leads_off_host(link, true) && !snapshot.is_pod_overlay(link) {
-                self.assign(link, Role::Subnet, "it leads to a BGP peer");
+                self.raise_role(link, InterfaceRole::ClientSubnet, "it leads to a BGP peer");
             }
         }
-        self.discover_subnets(snapshot, &evidence.backends.frontends);
-        for group in &evidence.backends.groups {
+        self.discover_frontend_subnet_interfaces(snapshot, &inputs.backend_routes.frontend_ips);
+        for group in &inputs.backend_routes.groups {
             for link in group.interfaces.iter().filter_map(link_at) {
                 if snapshot.leads_off_host(link, group.route.gateway.is_some()) {
-                    self.assign(link, Role::Backends, "it leads to a backend");
+                    self.raise_role(link, InterfaceRole::BackendsOnly, "it leads to a backend");
                 }
             }
         }
     }
 
-    /// Selects one interface for each subnet that contains a frontend. A second interface in the same
-    /// subnet, such as Wi-Fi beside Ethernet, would only compete for the same ARP requests.
-    fn discover_subnets(&mut self, snapshot: &Snapshot, frontends: &BTreeSet<IpAddr>) {
-        let facing_clients = self.roles.iter().filter(|(_, role)| **role >= Role::Subnet);
+    /// Selects one interface for each subnet that contains a frontend IP. A second interface in the
+    /// same subnet, such as Wi-Fi beside Ethernet, would only compete for the same ARP requests.
+    fn discover_frontend_subnet_interfaces(
+        &mut self,
+        snapshot: &NetworkSnapshot,
+        frontends: &BTreeSet<IpAddr>,
+    ) {
+        let facing_clients = self
+            .roles
+            .iter()
+            .filter(|(_, role)| **role >= InterfaceRole::ClientSubnet);
         let mut covered: Vec<IpNet> = facing_clients
             .flat_map(|(index, _)| snapshot.subnets(*index))
             .collect();
@@ -159,18 +199,26 @@ impl Discovery {
         {
             let has_frontend = snapshot.subnets(link.index).any(|subnet| {
                 let mut within = frontends.range(subnet.network()..=subnet.broadcast());
-                within.any(|ip| !covered.iter().any(|other| other.contains(ip)))
+                within.any(|ip| {
+                    !covered
+                        .iter()
+                        .any(|covered_subnet| covered_subnet.contains(ip))
+                })
             });
             let can_have_clients = snapshot.leads_off_host(link, false) && !link.static_vxlan;
             if has_frontend && link.up && can_have_clients {
-                self.assign(link, Role::Subnet, "a virtual IP is in its subnet");
+                self.raise_role(
+                    link,
+                    InterfaceRole::ClientSubnet,
+                    "a virtual IP is in its subnet",
+                );
                 covered.extend(snapshot.subnets(link.index));
             }
         }
     }
 
     /// Raises the role of an interface to at least `role`.
-    fn assign(&mut self, link: &Link, role: Role, reason: &str) {
+    fn raise_role(&mut self, link: &Link, role: InterfaceRole, reason: &str) {
         if self.roles.get(&link.index) < Some(&role) {
             tracing::info!("using interface {}: {reason}", link.name);
             self.roles.insert(link.index, role);

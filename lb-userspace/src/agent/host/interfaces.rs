@@ -1,64 +1,66 @@
-//! Which interfaces `--interface` means.
+//! Parses the values of `--interface` and matches them against the host's interfaces.
 
 use std::{fmt, str::FromStr};
 
 use glob::Pattern;
-use lb_node::net::{Link, Snapshot};
+use lb_node::net::{Link, NetworkSnapshot};
 
 /// The value of `--interface` that adds the discovered interfaces to the named ones.
 const AUTO: &str = "auto";
 
-/// One interface by its name, or all whose names match a pattern, also those that come
-/// later.
+/// A value of `--interface`: an interface name, `auto`, or a glob pattern, which also matches
+/// interfaces that appear later.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Interfaces {
-    text: String,
+pub struct InterfaceSelector {
+    argument: String,
     pattern: Option<Pattern>,
 }
 
-impl Interfaces {
-    /// The name, where it is one and no pattern.
-    pub(crate) fn name(&self) -> Option<&str> {
-        (self.pattern.is_none() && self.text != AUTO).then_some(&self.text)
+impl InterfaceSelector {
+    /// Returns the interface name, or `None` if the selector is a pattern or `auto`.
+    pub(crate) fn exact_name(&self) -> Option<&str> {
+        (self.pattern.is_none() && self.argument != AUTO).then_some(&self.argument)
     }
 
-    /// Whether the interface is meant. A pattern means Ethernet interfaces that can stand
-    /// alone: neither loopback nor tunnels, nor the ports of a bridge or bond.
-    pub(crate) fn mean(&self, link: &Link) -> bool {
+    /// Returns whether the selector matches `link`. A pattern matches only standalone Ethernet
+    /// interfaces: not the loopback, links without a MAC address, or ports of a bridge or bond.
+    pub(crate) fn matches_link(&self, link: &Link) -> bool {
         match &self.pattern {
-            None => self.text == link.name,
+            None => self.argument == link.name,
             Some(pattern) => {
-                let alone = link.mac.is_some() && !link.loopback && link.master.is_none();
-                alone && pattern.matches(&link.name)
+                let is_standalone_ethernet =
+                    link.mac.is_some() && !link.loopback && link.master.is_none();
+                is_standalone_ethernet && pattern.matches(&link.name)
             }
         }
     }
 }
 
-/// Whether the agent discovers interfaces: without `--interface`, or with `--interface auto`.
-pub(crate) fn is_auto(wanted: &[Interfaces]) -> bool {
-    wanted.is_empty() || wanted.iter().any(|interfaces| interfaces.text == AUTO)
+/// Returns whether interface discovery is enabled, as it is without `--interface` or with
+/// `--interface auto`.
+pub(crate) fn is_discovery_enabled(selectors: &[InterfaceSelector]) -> bool {
+    selectors.is_empty() || selectors.iter().any(|selector| selector.argument == AUTO)
 }
 
-/// Returns the arguments that add an interface and keep all those in use. The first `--interface` turns
-/// discovery off, so it must come with `auto`.
-pub(crate) fn arguments_to_add(wanted: &[Interfaces], name: &str) -> String {
-    match wanted {
+/// Returns the command-line arguments that add the interface `name` without dropping those in use.
+/// The first `--interface` disables discovery, so it must come with `--interface auto`.
+pub(crate) fn arguments_to_add_interface(selectors: &[InterfaceSelector], name: &str) -> String {
+    match selectors {
         [] => format!("--interface {name} --interface {AUTO}"),
         _ => format!("--interface {name}"),
     }
 }
 
-/// The interfaces that are there and that any of these mean, by index.
-pub(crate) fn present<'a>(
-    wanted: &'a [Interfaces],
-    snapshot: &'a Snapshot,
+/// Returns the existing links that match any of the `selectors`, ordered by index.
+pub(crate) fn matching_links<'a>(
+    selectors: &'a [InterfaceSelector],
+    snapshot: &'a NetworkSnapshot,
 ) -> impl Iterator<Item = &'a Link> {
     let links = snapshot.links.values();
-    links.filter(|link| wanted.iter().any(|it| it.mean(link)))
+    links.filter(|link| selectors.iter().any(|selector| selector.matches_link(link)))
 }
 
-impl FromStr for Interfaces {
+impl FromStr for InterfaceSelector {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -69,15 +71,15 @@ impl FromStr for Interfaces {
             None
         };
         Ok(Self {
-            text: text.to_owned(),
+            argument: text.to_owned(),
             pattern,
         })
     }
 }
 
-impl fmt::Display for Interfaces {
+impl fmt::Display for InterfaceSelector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.text)
+        f.write_str(&self.argument)
     }
 }
 
@@ -87,7 +89,7 @@ mod tests {
 
     use super::*;
 
-    fn link(name: &str) -> Link {
+    fn ethernet_link(name: &str) -> Link {
         Link {
             name: name.to_owned(),
             mac: Some(Mac([2, 0, 0, 0, 0, 1])),
@@ -95,41 +97,49 @@ mod tests {
         }
     }
 
-    fn mean(text: &str, link: &Link) -> bool {
-        text.parse::<Interfaces>().unwrap().mean(link)
+    fn selector_matches(text: &str, link: &Link) -> bool {
+        text.parse::<InterfaceSelector>()
+            .unwrap()
+            .matches_link(link)
     }
 
     #[test]
-    fn a_name_means_one_and_a_pattern_all_that_match() {
-        assert!(mean("eth0", &link("eth0")));
-        assert!(!mean("eth0", &link("eth01")));
-        assert!(mean("eth*", &link("eth01")));
-        assert!(!mean("eth*", &link("veth1")));
-        assert!(mean("en[op]?s0", &link("enp1s0")));
-        assert!(!mean("en[op]?s0", &link("enx1s0")));
-        assert_eq!("eth*".parse::<Interfaces>().unwrap().name(), None);
-        assert_eq!("eth0".parse::<Interfaces>().unwrap().name(), Some("eth0"));
-        let refused = "eth[".parse::<Interfaces>().unwrap_err();
-        assert!(refused.contains("'eth*'"), "{refused}");
+    fn a_name_matches_one_interface_and_a_glob_pattern_matches_several() {
+        assert!(selector_matches("eth0", &ethernet_link("eth0")));
+        assert!(!selector_matches("eth0", &ethernet_link("eth01")));
+        assert!(selector_matches("eth*", &ethernet_link("eth01")));
+        assert!(!selector_matches("eth*", &ethernet_link("veth1")));
+        assert!(selector_matches("en[op]?s0", &ethernet_link("enp1s0")));
+        assert!(!selector_matches("en[op]?s0", &ethernet_link("enx1s0")));
+        assert_eq!(
+            "eth*".parse::<InterfaceSelector>().unwrap().exact_name(),
+            None
+        );
+        assert_eq!(
+            "eth0".parse::<InterfaceSelector>().unwrap().exact_name(),
+            Some("eth0")
+        );
+        let error = "eth[".parse::<InterfaceSelector>().unwrap_err();
+        assert!(error.contains("'eth*'"), "{error}");
     }
 
     #[test]
-    fn a_pattern_means_what_can_stand_alone_and_a_name_anything() {
+    fn bridge_ports_tunnels_and_loopback_match_by_name_but_not_by_pattern() {
         let port = Link {
             master: Some(2),
-            ..link("eth1")
+            ..ethernet_link("eth1")
         };
         let tunnel = Link {
             mac: None,
-            ..link("tun0")
+            ..ethernet_link("tun0")
         };
         let lo = Link {
             loopback: true,
-            ..link("lo")
+            ..ethernet_link("lo")
         };
         for link in [port, tunnel, lo] {
-            assert!(!mean("*", &link), "{}", link.name);
-            assert!(mean(&link.name, &link), "{}", link.name);
+            assert!(!selector_matches("*", &link), "{}", link.name);
+            assert!(selector_matches(&link.name, &link), "{}", link.name);
         }
     }
 }

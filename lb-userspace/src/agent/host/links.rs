@@ -1,4 +1,4 @@
-//! The interfaces of this machine, and which of them the programs are attached to.
+//! The host's network interfaces, and the attachment of the BPF programs to them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,94 +7,120 @@ use std::{
 
 use ipnet::IpNet;
 use lb_common::Family;
-use lb_model::{Snat, Surroundings};
+use lb_model::{NodeFacts, Snat};
 use lb_node::{
     datapath::{Attachment, Datapath, DatapathError},
-    net::{Link, LinkKind, Snapshot},
+    net::{Link, LinkKind, NetworkSnapshot},
 };
 
 use super::{
     attach_mode,
-    discovery::{Discovery, Evidence, Role},
-    interfaces::Interfaces,
+    discovery::{DiscoveryInputs, InterfaceDiscovery, InterfaceRole},
+    interfaces::InterfaceSelector,
 };
 use crate::agent::Options;
 
-/// As of the last look at the network.
+/// The host's network interfaces as of the last netlink snapshot, with their roles and BPF
+/// attachments.
 #[derive(Default)]
 pub(crate) struct Links {
-    /// All of them, by index.
-    pub(crate) all: BTreeMap<u32, Link>,
-    /// By interface name.
+    /// All interfaces of the host, by interface index.
+    pub(crate) by_index: BTreeMap<u32, Link>,
+    /// The interfaces that the BPF programs are attached to, by interface name.
     pub(crate) attachments: BTreeMap<String, Attachment>,
-    /// Those that are wanted by name and are not there.
-    pub(crate) missing: Vec<String>,
-    pub(crate) discovery: Discovery,
-    /// The interfaces to attach to, by index.
-    roles: BTreeMap<u32, Role>,
-    /// The subnets of those interfaces, except those of pod overlays.
+    /// The names of required interfaces that do not exist: named by `--interface`, or deleted while
+    /// they had the default route.
+    pub(crate) missing_interfaces: Vec<String>,
+    pub(crate) discovery: InterfaceDiscovery,
+    /// The role of each interface selected for attachment, by interface index.
+    roles: BTreeMap<u32, InterfaceRole>,
+    /// The subnets of the selected interfaces, each with its interface index. Pod overlays are
+    /// excluded.
     subnets: Vec<(u32, IpNet)>,
-    /// SNAT addresses for interfaces that have no address of their own: the source of their routes.
-    sources: BTreeMap<(u32, Family), IpAddr>,
+    /// SNAT addresses for interfaces that have no address of their own, taken from the preferred
+    /// source of their routes.
+    fallback_snat_addresses: BTreeMap<(u32, Family), IpAddr>,
 }
 
-/// An interface that could not be attached to.
-pub(crate) struct Failure {
-    pub(crate) text: String,
-    /// Whether a starting agent must exit. It must not for an interface that it has merely discovered.
+/// A failure to attach the BPF programs to an interface, or to detach them.
+pub(crate) struct AttachFailure {
+    pub(crate) message: String,
+    /// Whether the failure makes a starting agent exit. A failure to attach is fatal only on an
+    /// uplink.
     pub(crate) is_fatal: bool,
 }
 
 impl Links {
-    /// The indices of those that the programs are attached to.
-    pub(crate) fn attached(&self) -> BTreeSet<u32> {
-        self.attachments.values().map(|it| it.ifindex).collect()
+    /// Returns the indices of the interfaces that the BPF programs are attached to.
+    pub(crate) fn attached_interfaces(&self) -> BTreeSet<u32> {
+        self.attachments
+            .values()
+            .map(|attachment| attachment.ifindex)
+            .collect()
     }
 
-    /// Returns the interfaces to attach to, whether or not that has succeeded.
-    pub(crate) fn selected(&self) -> impl Iterator<Item = u32> {
+    /// Returns the indices of the interfaces selected for attachment, whether or not attaching has
+    /// succeeded.
+    pub(crate) fn selected_interfaces(&self) -> impl Iterator<Item = u32> {
         self.roles.keys().copied()
     }
 
-    /// Whether clients can be behind a selected interface.
-    pub(crate) fn faces_clients(&self, index: u32) -> bool {
-        self.roles.get(&index) >= Some(&Role::Subnet)
+    /// Returns whether the interface is selected with a role in which it can receive client
+    /// traffic.
+    pub(crate) fn is_client_facing(&self, index: u32) -> bool {
+        self.roles.get(&index) >= Some(&InterfaceRole::ClientSubnet)
     }
 
-    /// Returns the attached interfaces that clients can be behind.
-    pub(crate) fn client_facing(&self) -> BTreeSet<u32> {
-        let mut attached = self.attached();
-        attached.retain(|index| self.faces_clients(*index));
+    /// Returns the indices of the attached interfaces that can receive client traffic.
+    pub(crate) fn client_facing_interfaces(&self) -> BTreeSet<u32> {
+        let mut attached = self.attached_interfaces();
+        attached.retain(|index| self.is_client_facing(*index));
         attached
     }
 
-    /// Returns the client-facing ones of `interfaces`, uplinks first: BGP takes its router ID from the
-    /// first, and that must not change when another interface is discovered.
-    pub(crate) fn uplinks_first(&self, interfaces: &BTreeSet<u32>) -> Vec<u32> {
+    /// Returns the client-facing subset of `interfaces`, with uplinks first. BGP takes its router
+    /// ID from the first entry, which must not change when another interface is discovered.
+    pub(crate) fn client_facing_with_uplinks_first(&self, interfaces: &BTreeSet<u32>) -> Vec<u32> {
         let mut ordered: Vec<u32> = interfaces.iter().copied().collect();
-        ordered.retain(|index| self.faces_clients(*index));
-        ordered.sort_by_key(|index| self.roles.get(index) != Some(&Role::Uplink));
+        ordered.retain(|index| self.is_client_facing(*index));
+        ordered.sort_by_key(|index| self.roles.get(index) != Some(&InterfaceRole::Uplink));
         ordered
     }
 
-    /// Returns the attached interfaces on which an address may be announced, by name and index.
-    pub(crate) fn announcing(&self, ip: IpAddr) -> impl Iterator<Item = (&str, u32)> {
-        let takes_all = |index| self.roles.get(&index) >= Some(&Role::Advertised);
-        let is_covered = self.on_link(ip).any(takes_all);
+    /// Returns the name and index of each attached interface on which the VIP `ip` may be
+    /// announced.
+    pub(crate) fn interfaces_allowed_to_announce(
+        &self,
+        ip: IpAddr,
+    ) -> impl Iterator<Item = (&str, u32)> {
+        let announces_any_vip =
+            |index| self.roles.get(&index) >= Some(&InterfaceRole::L2Advertised);
+        let is_covered = self
+            .interfaces_with_subnet_containing(ip)
+            .any(announces_any_vip);
         let attachments = self.attachments.values();
         attachments
             .map(|attachment| (attachment.interface.as_str(), attachment.ifindex))
             .filter(move |(_, index)| {
-                takes_all(*index) || !is_covered && self.on_link(ip).any(|other| other == *index)
+                announces_any_vip(*index)
+                    || !is_covered
+                        && self
+                            .interfaces_with_subnet_containing(ip)
+                            .any(|on_link_index| on_link_index == *index)
             })
     }
 
-    /// Returns those of the `announcing` interfaces of which one must be up for an address to be served.
-    /// If a discovered interface has the address in its subnet, the uplink is no substitute.
-    pub(crate) fn essential(&self, ip: IpAddr, mut announcing: BTreeSet<u32>) -> BTreeSet<u32> {
-        let is_discovered = |index: &u32| self.roles.get(index) < Some(&Role::Uplink);
+    /// Returns the subset of the `announcing` interfaces of which at least one must be up for this
+    /// node to serve `ip`. If a discovered interface has `ip` in its subnet, the uplink cannot
+    /// replace that interface.
+    pub(crate) fn interfaces_required_for_vip(
+        &self,
+        ip: IpAddr,
+        mut announcing: BTreeSet<u32>,
+    ) -> BTreeSet<u32> {
+        let is_discovered = |index: &u32| self.roles.get(index) < Some(&InterfaceRole::Uplink);
         if announcing.iter().any(is_discovered) {
-            let on_link: BTreeSet<u32> = self.on_link(ip).collect();
+            let on_link: BTreeSet<u32> = self.interfaces_with_subnet_containing(ip).collect();
             if !on_link.is_disjoint(&announcing) {
                 announcing.retain(|index| on_link.contains(index));
             }
@@ -102,19 +128,22 @@ impl Links {
         announcing
     }
 
-    fn on_link(&self, ip: IpAddr) -> impl Iterator<Item = u32> {
+    fn interfaces_with_subnet_containing(&self, ip: IpAddr) -> impl Iterator<Item = u32> {
         let subnets = self.subnets.iter();
         subnets.filter_map(move |(index, subnet)| subnet.contains(&ip).then_some(*index))
     }
 
-    /// Decides which interfaces to attach to.
-    pub(crate) fn select(
+    /// Selects the interfaces to attach to, and updates their subnets, their fallback SNAT
+    /// addresses and the list of missing interfaces.
+    pub(crate) fn update_selection(
         &mut self,
-        wanted: &[Interfaces],
-        snapshot: &Snapshot,
-        evidence: &Evidence<'_>,
+        selectors: &[InterfaceSelector],
+        snapshot: &NetworkSnapshot,
+        inputs: &DiscoveryInputs<'_>,
     ) {
-        self.roles = self.discovery.select(wanted, snapshot, evidence);
+        self.roles = self
+            .discovery
+            .select_interfaces(selectors, snapshot, inputs);
         let is_overlay = |index: &u32| {
             snapshot
                 .links
@@ -122,91 +151,115 @@ impl Links {
                 .is_some_and(|link| link.static_vxlan)
         };
         self.subnets = self
-            .selected()
-            .filter(|index| self.faces_clients(*index) || !is_overlay(index))
+            .selected_interfaces()
+            .filter(|index| self.is_client_facing(*index) || !is_overlay(index))
             .flat_map(|index| snapshot.subnets(index).map(move |subnet| (index, subnet)))
             .collect();
-        self.sources.retain(|(index, _), source| {
+        self.fallback_snat_addresses.retain(|(index, _), source| {
             self.roles.contains_key(index) && snapshot.has_address(*source)
         });
-        for route in evidence.backends.groups.iter().map(|group| &group.route) {
-            if let Some((index, source)) = route.egress.zip(route.preferred_source) {
-                self.note_source(index, source, snapshot);
+        for route in inputs
+            .backend_routes
+            .groups
+            .iter()
+            .map(|group| &group.route)
+        {
+            if let Some((index, source)) = route.egress_ifindex.zip(route.preferred_source) {
+                self.record_fallback_snat_address(index, source, snapshot);
             }
         }
 
-        let named = wanted.iter().filter_map(Interfaces::name);
+        let named = selectors.iter().filter_map(InterfaceSelector::exact_name);
         let mut missing = Vec::new();
-        for name in named.chain(self.discovery.missing_default()) {
+        for name in named.chain(self.discovery.missing_default_route_interface()) {
             if let Err(error) = snapshot.link_named(name) {
-                if !self.missing.iter().any(|known| known == name) {
+                if !self.missing_interfaces.iter().any(|known| known == name) {
                     tracing::warn!("{error}; waiting for {name} to appear");
                 }
                 missing.push(name.to_owned());
             }
         }
-        self.missing = missing;
+        self.missing_interfaces = missing;
     }
 
-    /// Records a possible SNAT address for an interface, if it is a global address of the host.
-    pub(crate) fn note_source(&mut self, index: u32, source: IpAddr, snapshot: &Snapshot) {
+    /// Records `source` as the fallback SNAT address of an interface, if it is a global address of
+    /// the host.
+    pub(crate) fn record_fallback_snat_address(
+        &mut self,
+        index: u32,
+        source: IpAddr,
+        snapshot: &NetworkSnapshot,
+    ) {
         let mut addresses = snapshot.addresses.iter();
         if addresses.any(|address| address.addr == source && address.global) {
-            self.sources.insert((index, Family::of(source)), source);
+            self.fallback_snat_addresses
+                .insert((index, Family::of(source)), source);
         }
     }
 
-    /// Gives interfaces without an address of their own the SNAT address that the kernel would use.
-    pub(crate) fn add_sources(&self, surroundings: &mut Surroundings, options: &Options) {
-        for (&(index, family), &source) in &self.sources {
-            if let Some(device) = surroundings.devices.get_mut(&index) {
+    /// Fills in the SNAT address of each interface that has no address of its own, using the source
+    /// address that the kernel would choose.
+    pub(crate) fn add_fallback_snat_addresses(
+        &self,
+        node_facts: &mut NodeFacts,
+        options: &Options,
+    ) {
+        for (&(index, family), &source) in &self.fallback_snat_addresses {
+            if let Some(device) = node_facts.devices.get_mut(&index) {
                 let snat = match family {
                     Family::V4 => &mut device.snat_v4,
                     Family::V6 => &mut device.snat_v6,
                 };
-                snat.get_or_insert_with(|| Snat::shared(source, options.snat.ports.clone()));
+                snat.get_or_insert_with(|| Snat::shared(source, options.snat.shared_ports.clone()));
             }
         }
     }
 
-    /// Takes over what is there now; gives what was there before.
-    pub(crate) fn follow(&mut self, snapshot: &Snapshot) -> BTreeMap<u32, Link> {
-        std::mem::replace(&mut self.all, snapshot.links.clone())
+    /// Replaces the cached interfaces with those of `snapshot`. Returns the previous ones.
+    pub(crate) fn update_from_snapshot(
+        &mut self,
+        snapshot: &NetworkSnapshot,
+    ) -> BTreeMap<u32, Link> {
+        std::mem::replace(&mut self.by_index, snapshot.links.clone())
     }
 
-    /// Whether a client-facing interface has its carrier again, after a time without.
-    pub(crate) fn has_regained(&self, before: &BTreeMap<u32, Link>) -> bool {
-        let mut attached = self.client_facing().into_iter();
-        attached.any(|index| match (before.get(&index), self.all.get(&index)) {
-            (Some(before), Some(now)) => {
-                now.carrier && now.carrier_changes != before.carrier_changes
-            }
-            // It was made anew.
-            (None, Some(now)) => now.carrier && !before.is_empty(),
-            (_, None) => false,
-        })
+    /// Returns whether a client-facing interface has regained its carrier since the snapshot
+    /// `before`.
+    pub(crate) fn has_regained_carrier(&self, before: &BTreeMap<u32, Link>) -> bool {
+        let mut attached = self.client_facing_interfaces().into_iter();
+        attached.any(
+            |index| match (before.get(&index), self.by_index.get(&index)) {
+                (Some(before), Some(current)) => {
+                    current.carrier && current.carrier_changes != before.carrier_changes
+                }
+                // The interface was deleted and created again.
+                (None, Some(current)) => current.carrier && !before.is_empty(),
+                (_, None) => false,
+            },
+        )
     }
 
-    /// Forgets attachments that somebody took away; tells whether there were any.
-    pub(crate) fn forget_detached(&mut self, datapath: &Datapath) -> bool {
-        let before = self.attachments.len();
-        self.attachments.retain(|name, it| {
-            let there = datapath.is_attached(it);
-            if !there {
+    /// Forgets the attachments that another process has removed, so that the next reconcile
+    /// attaches again. Returns whether there were any.
+    pub(crate) fn forget_removed_attachments(&mut self, datapath: &Datapath) -> bool {
+        let previous_count = self.attachments.len();
+        self.attachments.retain(|name, attachment| {
+            let is_attached = datapath.is_attached(attachment);
+            if !is_attached {
                 tracing::warn!("the programs on {name} were removed; attaching them again");
             }
-            there
+            is_attached
         });
-        self.attachments.len() < before
+        self.attachments.len() < previous_count
     }
 
     /// Attaches to the selected interfaces that are not attached yet, and detaches from all others.
-    pub(crate) fn attach(
+    pub(crate) fn sync_attachments(
         &mut self,
         options: &Options,
         datapath: &mut Datapath,
-        snapshot: &Snapshot,
-    ) -> Vec<Failure> {
+        snapshot: &NetworkSnapshot,
+    ) -> Vec<AttachFailure> {
         let mut failures = Vec::new();
         self.attachments.retain(|name, attachment| {
             let link = snapshot.links.get(&attachment.ifindex);
@@ -216,7 +269,7 @@ impl Links {
             }
             exists && self.roles.contains_key(&attachment.ifindex)
         });
-        match datapath.detach_others(&self.selected().collect()) {
+        match datapath.detach_interfaces_except(&self.selected_interfaces().collect()) {
             Ok(detached) => {
                 for link in detached
                     .iter()
@@ -225,13 +278,14 @@ impl Links {
                     tracing::info!("detached from {}: no --interface names it", link.name);
                 }
             }
-            Err(error) => failures.push(Failure {
-                text: error.to_string(),
+            Err(error) => failures.push(AttachFailure {
+                message: error.to_string(),
                 is_fatal: true,
             }),
         }
-        // Backends' interfaces come first: replies must be translated from the first request on.
-        let mut selected: Vec<u32> = self.selected().collect();
+        // Attach to backend-only interfaces first, because replies need reverse NAT from the first
+        // request on.
+        let mut selected: Vec<u32> = self.selected_interfaces().collect();
         selected.sort_by_key(|index| self.roles.get(index).copied());
         for link in selected
             .iter()
@@ -240,55 +294,62 @@ impl Links {
             if self.attachments.contains_key(&link.name) {
                 continue;
             }
-            let mut outcome = self.attach_one(options, datapath, link);
-            if matches!(outcome, Err(DatapathError::Occupied { .. })) && !link.xdp {
-                outcome = self.attach_below(options, datapath, link, snapshot);
+            let mut outcome = self.attach_interface(options, datapath, link);
+            if matches!(outcome, Err(DatapathError::XdpAlreadyAttached { .. }))
+                && !link.has_xdp_program
+            {
+                outcome = self.attach_lower_device(options, datapath, link, snapshot);
             }
-            failures.extend(outcome.err().map(|error| Failure {
-                text: error.to_string(),
-                is_fatal: self.roles.get(&link.index) == Some(&Role::Uplink),
+            failures.extend(outcome.err().map(|error| AttachFailure {
+                message: error.to_string(),
+                is_fatal: self.roles.get(&link.index) == Some(&InterfaceRole::Uplink),
             }));
         }
         failures
     }
 
-    fn attach_one(
+    fn attach_interface(
         &mut self,
         options: &Options,
         datapath: &mut Datapath,
         link: &Link,
     ) -> Result<(), DatapathError> {
         let role = self.roles.get(&link.index).copied();
-        let mode = attach_mode::of(options.attach, link, role.unwrap_or(Role::Backends))?;
+        let mode = attach_mode::select_xdp_mode(
+            options.attach_mode,
+            link,
+            role.unwrap_or(InterfaceRole::BackendsOnly),
+        )?;
         let attachment = datapath.attach(&link.name, link.index, link.mac.map(|_| mode))?;
         self.attachments.insert(link.name.clone(), attachment);
         Ok(())
     }
 
-    /// Attaches to an interface below a tunnel, VLAN or bridge that Naru is attached to. The kernel refuses
-    /// XDP while an upper device has a program, so that one is removed for a moment. No packet is lost:
-    /// generic XDP leaves all rewriting to the TC programs, which stay.
-    fn attach_below(
+    /// Attaches to the lower device of a tunnel, VLAN or bridge that Naru is already attached to.
+    /// The kernel refuses XDP while an upper device has a program, so that program is detached
+    /// briefly. No packet is lost, because generic XDP leaves all rewriting to the TC programs,
+    /// which stay attached.
+    fn attach_lower_device(
         &mut self,
         options: &Options,
         datapath: &mut Datapath,
         link: &Link,
-        snapshot: &Snapshot,
+        snapshot: &NetworkSnapshot,
     ) -> Result<(), DatapathError> {
-        let mut lifted = Vec::new();
+        let mut detached_uppers = Vec::new();
         for upper in self
-            .selected()
+            .selected_interfaces()
             .filter_map(|index| snapshot.links.get(&index))
         {
-            let is_card = matches!(upper.kind, LinkKind::Other | LinkKind::Veth);
-            if !is_card && datapath.detach_generic_xdp(upper.index)? {
-                lifted.push(upper);
+            let is_nic = matches!(upper.kind, LinkKind::Other | LinkKind::Veth);
+            if !is_nic && datapath.detach_generic_xdp(upper.index)? {
+                detached_uppers.push(upper);
             }
         }
-        let mut outcome = self.attach_one(options, datapath, link);
-        for upper in lifted {
+        let mut outcome = self.attach_interface(options, datapath, link);
+        for upper in detached_uppers {
             self.attachments.remove(&upper.name);
-            outcome = outcome.and(self.attach_one(options, datapath, upper));
+            outcome = outcome.and(self.attach_interface(options, datapath, upper));
         }
         outcome
     }

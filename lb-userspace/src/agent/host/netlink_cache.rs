@@ -1,7 +1,7 @@
-//! What the kernel said of the network, until it says that something of it has changed.
+//! Caches netlink query results until the kernel reports a network change.
 //!
-//! To ask it takes longer than most changes of the source do: several answers, each of which waits
-//! for its turn on a busy machine.
+//! Querying the kernel takes longer than processing most configuration changes: it needs several
+//! round trips, each of which can be delayed on a busy machine.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,63 +9,71 @@ use std::{
     sync::Arc,
 };
 
-use lb_node::net::{NetError, Network, Routes, Snapshot};
+use lb_node::net::{NetError, NetlinkClient, NetworkSnapshot, RouteCache};
 
 use super::backend_routes::BackendRoutes;
 
-/// The peers whose link addresses the kernel is to know.
+/// The peers whose neighbour entries the kernel is asked to keep resolved.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Kept {
-    /// By node name: by which interface, and where.
-    pub(crate) there: BTreeMap<String, (u32, IpAddr)>,
-    /// Those of them that left, and may be switched off by now.
-    pub(crate) gone: BTreeSet<(u32, IpAddr)>,
+pub(crate) struct ManagedNeighbours {
+    /// The interface index and IP address of each on-link peer, by node name.
+    pub(crate) on_link_peers: BTreeMap<String, (u32, IpAddr)>,
+    /// The on-link peers that have left gossip and may be powered off by now.
+    pub(crate) departed_peers: BTreeSet<(u32, IpAddr)>,
 }
 
-/// What is known of the network.
+/// The links, addresses and routes cached from netlink queries.
 #[derive(Debug, Default)]
-pub(crate) struct Survey {
-    snapshot: Option<Arc<Snapshot>>,
-    /// The routes to endpoints of which the source does not say where they are.
-    pub(crate) placed: Routes,
+pub(crate) struct NetlinkCache {
+    snapshot: Option<Arc<NetworkSnapshot>>,
+    /// The routes to endpoints without a `nodeName`, which show whether those endpoints are local.
+    pub(crate) routes_to_endpoints_without_node: RouteCache,
     /// The interfaces of the default routes.
-    defaults: Option<Vec<u32>>,
+    default_route_interfaces: Option<Vec<u32>>,
     /// The routes to backends that may be on other machines.
-    pub(crate) backends: BackendRoutes,
+    pub(crate) backend_routes: BackendRoutes,
     /// The routes to the other nodes and to BGP peers.
-    pub(crate) nodes: Routes,
-    /// Those of them whose link addresses it was asked to keep.
-    pub(crate) kept: Option<Kept>,
+    pub(crate) routes_to_peers: RouteCache,
+    /// The managed neighbour entries that were last installed in the kernel.
+    pub(crate) managed_neighbours: Option<ManagedNeighbours>,
 }
 
-impl Survey {
-    /// Links, addresses, routes or rules have changed.
-    pub(crate) fn forget(&mut self) {
+impl NetlinkCache {
+    /// Clears the cache. Called when links, addresses, routes or routing rules change.
+    pub(crate) fn invalidate(&mut self) {
         *self = Self::default();
     }
 
-    /// Returns the interfaces of the default routes.
+    /// Returns the indices of the default routes' interfaces, from the cache or else from netlink.
     ///
     /// # Errors
-    /// Fails if they are not cached and the kernel does not answer.
-    pub(crate) async fn defaults(&mut self, network: &Network) -> Result<Vec<u32>, NetError> {
-        let defaults = match self.defaults.take() {
+    ///
+    /// Fails if the netlink request fails.
+    pub(crate) async fn default_route_interfaces(
+        &mut self,
+        network: &NetlinkClient,
+    ) -> Result<Vec<u32>, NetError> {
+        let defaults = match self.default_route_interfaces.take() {
             Some(cached) => cached,
             None => network.default_interfaces().await?,
         };
-        Ok(self.defaults.insert(defaults).clone())
+        Ok(self.default_route_interfaces.insert(defaults).clone())
     }
 
-    /// The links and addresses.
+    /// Returns the host's links and addresses, from the cache or else from netlink.
     ///
     /// # Errors
-    /// Where they are not known, and the kernel does not answer.
-    pub(crate) async fn snapshot(&mut self, network: &Network) -> Result<Arc<Snapshot>, NetError> {
-        let found = match self.snapshot.take() {
-            Some(known) => known,
+    ///
+    /// Fails if a netlink request fails.
+    pub(crate) async fn snapshot(
+        &mut self,
+        network: &NetlinkClient,
+    ) -> Result<Arc<NetworkSnapshot>, NetError> {
+        let snapshot = match self.snapshot.take() {
+            Some(cached) => cached,
             None => Arc::new(network.snapshot().await?),
         };
-        self.snapshot = Some(Arc::clone(&found));
-        Ok(found)
+        self.snapshot = Some(Arc::clone(&snapshot));
+        Ok(snapshot)
     }
 }

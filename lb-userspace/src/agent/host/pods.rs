@@ -1,80 +1,87 @@
-//! The host's ends of pods' cables: where packets may go past the stack.
+//! Attaches programs to the host side of pod veth pairs, so that pod traffic can bypass the host's
+//! network stack.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::{Duration, Instant},
 };
 
-use lb_node::{datapath::Datapath, net::Network};
+use lb_node::{datapath::Datapath, net::NetlinkClient};
 
 use super::links::Links;
 
-/// Who attaches a program beside Naru's tells nobody, so that is looked for.
-const OFTEN: Duration = Duration::from_secs(10);
+/// Interval between scans of the pod veths. Polling is needed because no notification arrives when
+/// another program attaches beside Naru's.
+const SCAN_INTERVAL: Duration = Duration::from_secs(10);
 
-/// As of the last look.
+/// The host-side veths of the local pods, as of the last scan.
 #[derive(Default)]
-pub(crate) struct Pods {
-    /// By interface: why its packets go through the stack, if they do.
-    pub(crate) ends: BTreeMap<String, Option<&'static str>>,
-    looked: Option<Instant>,
+pub(crate) struct PodVeths {
+    /// For each veth by name, the reason why its packets cannot bypass the host's stack, or `None`
+    /// if they can.
+    pub(crate) bypass_blockers: BTreeMap<String, Option<&'static str>>,
+    last_scan_at: Option<Instant>,
 }
 
-impl Pods {
-    pub(crate) fn are_due(&self) -> bool {
-        self.looked.is_none_or(|looked| looked.elapsed() >= OFTEN)
+impl PodVeths {
+    pub(crate) fn is_scan_due(&self) -> bool {
+        self.last_scan_at
+            .is_none_or(|last_scan_at| last_scan_at.elapsed() >= SCAN_INTERVAL)
     }
 
-    /// Attaches to the cables of pods that are there, but where others count on seeing all packets.
-    pub(crate) async fn follow(
+    /// Attaches the bypass programs to the pod veths, except where a qdisc, a TC filter or another
+    /// BPF program needs to see every packet.
+    pub(crate) async fn sync_attachments(
         &mut self,
         links: &Links,
-        network: &Network,
+        network: &NetlinkClient,
         datapath: &mut Datapath,
     ) {
-        self.looked = Some(Instant::now());
-        match look(links, network, datapath).await {
-            Ok(ends) => self.ends = ends,
-            // Of an interface that has gone meanwhile the kernel tells.
-            Err(error) => tracing::debug!("packets past the stack: {error}"),
+        self.last_scan_at = Some(Instant::now());
+        match scan_and_attach_pod_veths(links, network, datapath).await {
+            Ok(bypass_blockers) => self.bypass_blockers = bypass_blockers,
+            // A veth may have disappeared during the scan. The kernel reports that, which triggers
+            // another scan.
+            Err(error) => tracing::debug!("attaching to pod veths: {error}"),
         }
     }
 }
 
-async fn look(
+async fn scan_and_attach_pod_veths(
     links: &Links,
-    network: &Network,
+    network: &NetlinkClient,
     datapath: &mut Datapath,
 ) -> anyhow::Result<BTreeMap<String, Option<&'static str>>> {
-    let attached = links.attached();
-    let pods = links.all.values();
-    let pods = pods.filter(|it| it.to_pod && it.up && !attached.contains(&it.index));
+    let attached = links.attached_interfaces();
+    let pods = links.by_index.values();
+    let pods = pods
+        .filter(|link| link.is_veth_to_other_netns && link.up && !attached.contains(&link.index));
     let pods: Vec<_> = pods.collect();
-    let filtered = match pods.is_empty() {
+    let with_tc_filters = match pods.is_empty() {
         true => BTreeSet::new(),
-        false => network.filtered().await?,
+        false => network.interfaces_with_tc_hooks().await?,
     };
-    let mut ends = BTreeMap::new();
-    let mut free = BTreeMap::new();
+    let mut bypass_blockers = BTreeMap::new();
+    let mut eligible = BTreeMap::new();
     for link in pods {
-        let reason = if datapath.ignores_others() {
+        let reason = if datapath.is_bypass_forced() {
             None
-        } else if link.queue {
+        } else if link.has_qdisc {
             Some("a queue limits its rate")
-        } else if filtered.contains(&link.index) {
+        } else if with_tc_filters.contains(&link.index) {
             Some("filters of TC are there")
         } else {
             None
         };
         if reason.is_none() {
-            free.insert(link.index, link.name.clone());
+            eligible.insert(link.index, link.name.clone());
         }
-        ends.insert(link.name.clone(), reason);
+        bypass_blockers.insert(link.name.clone(), reason);
     }
-    for index in datapath.attach_pods(&free)? {
-        if let Some(name) = free.get(&index) {
-            ends.insert(name.clone(), Some("other programs are there"));
+    for index in datapath.attach_pods(&eligible)? {
+        if let Some(name) = eligible.get(&index) {
+            bypass_blockers.insert(name.clone(), Some("other BPF programs are attached"));
         }
     }
-    Ok(ends)
+    Ok(bypass_blockers)
 }

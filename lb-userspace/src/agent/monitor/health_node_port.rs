@@ -1,9 +1,8 @@
-//! Health check node ports: where a load balancer before the nodes asks which of them have
-//! endpoints of a Service (`spec.healthCheckNodePort`).
+//! Serves `spec.healthCheckNodePort`, on which an external load balancer checks which nodes have
+//! endpoints of a Service.
 //!
-//! Answers as kube-proxy does, in whose place the agent is (kubernetes
-//! `pkg/proxy/healthcheck/service_health.go`): 200 where there are ready endpoints on this node,
-//! else 503, whatever is asked for.
+//! The responses match those of kube-proxy (kubernetes `pkg/proxy/healthcheck/service_health.go`):
+//! 200 if this node has ready endpoints and 503 otherwise, for any request path.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,65 +10,76 @@ use std::{
 };
 
 use hyper::{Response, StatusCode};
-use lb_model::{Condition, Desired, ServiceName, Surroundings};
+use lb_model::{DesiredState, EndpointCondition, NodeFacts, ServiceName};
 use lb_node::compile;
 use serde_json::json;
 use tokio::{sync::watch, task::AbortHandle};
 
-use super::health_ports::HealthPorts;
+use super::health_ports::HealthPortBinder;
 use crate::observe::http;
 
-/// How many endpoints there are, for whoever shares the load by it.
-const WEIGHT: &str = "x-load-balancing-endpoint-weight";
+/// The response header with the number of local endpoints, which load balancers can use as the
+/// node's weight.
+const ENDPOINT_WEIGHT_HEADER: &str = "x-load-balancing-endpoint-weight";
 
-/// Those that are served, each on every address that node ports are served on.
-pub(crate) struct Probes {
-    ports: HealthPorts,
-    served: BTreeMap<SocketAddr, Probe>,
+/// The HTTP servers for all health check node ports. Each port is served on every node port
+/// address.
+pub(crate) struct HealthCheckNodePorts {
+    port_binder: HealthPortBinder,
+    servers: BTreeMap<SocketAddr, HealthCheckServer>,
 }
 
-/// One that is served for as long as this is there.
-struct Probe {
-    said: watch::Sender<Health>,
+/// The HTTP server of a health check node port on one address. Dropping it stops the server.
+struct HealthCheckServer {
+    health_tx: watch::Sender<ServiceHealth>,
     task: AbortHandle,
 }
 
-/// What is answered.
+/// The data that a health check node port reports for one Service.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Health {
+struct ServiceHealth {
     namespace: String,
     name: String,
-    /// Ready endpoints on this node.
-    endpoints: BTreeSet<IpAddr>,
+    /// The IP addresses of the Service's ready endpoints on this node.
+    local_endpoints: BTreeSet<IpAddr>,
 }
 
-impl Probes {
-    pub(crate) fn new(ports: HealthPorts) -> Self {
-        let served = BTreeMap::new();
-        Self { ports, served }
+impl HealthCheckNodePorts {
+    pub(crate) fn new(port_binder: HealthPortBinder) -> Self {
+        let servers = BTreeMap::new();
+        Self {
+            port_binder,
+            servers,
+        }
     }
 
-    /// Serves what these ask for, and nothing else. Gives what failed.
-    pub(crate) fn serve(&mut self, desired: &Desired, surroundings: &Surroundings) -> Vec<String> {
-        let wanted = wanted(desired, surroundings);
-        self.served.retain(|at, _| wanted.contains_key(at));
+    /// Starts, updates and stops servers to match the applied services. Returns an error message
+    /// for each server that could not start.
+    pub(crate) fn sync_servers(
+        &mut self,
+        applied_desired: &DesiredState,
+        node_facts: &NodeFacts,
+    ) -> Vec<String> {
+        let health_by_address = health_by_listen_address(applied_desired, node_facts);
+        self.servers
+            .retain(|address, _| health_by_address.contains_key(address));
         let mut failures = Vec::new();
-        for (at, health) in wanted {
-            if let Some(probe) = self.served.get(&at) {
-                probe.said.send_if_modified(|said| {
-                    let differs = *said != health;
-                    *said = health;
+        for (address, health) in health_by_address {
+            if let Some(server) = self.servers.get(&address) {
+                server.health_tx.send_if_modified(|current| {
+                    let differs = *current != health;
+                    *current = health;
                     differs
                 });
                 continue;
             }
             let service = format!("{}/{}", health.namespace, health.name);
-            match Probe::begin(&self.ports, at, health) {
-                Ok(probe) => {
-                    self.served.insert(at, probe);
+            match HealthCheckServer::start(&self.port_binder, address, health) {
+                Ok(server) => {
+                    self.servers.insert(address, server);
                 }
                 Err(error) => failures.push(format!(
-                    "Service {service}: its health check at {at} is not served: {error}; check \
+                    "Service {service}: its health check at {address} is not served: {error}; check \
                      that no other program, such as kube-proxy, listens there"
                 )),
             }
@@ -78,73 +88,84 @@ impl Probes {
     }
 }
 
-impl Probe {
-    fn begin(ports: &HealthPorts, at: SocketAddr, health: Health) -> std::io::Result<Self> {
-        let listener = ports.listen(at)?;
-        let (said, hears) = watch::channel(health);
-        let answer = move |_| {
-            let answer = hears.borrow().answer();
-            async { answer }
+impl HealthCheckServer {
+    fn start(
+        port_binder: &HealthPortBinder,
+        address: SocketAddr,
+        health: ServiceHealth,
+    ) -> std::io::Result<Self> {
+        let listener = port_binder.listen(address)?;
+        let (health_tx, health_rx) = watch::channel(health);
+        let handler = move |_| {
+            let response = health_rx.borrow().to_http_response();
+            async { response }
         };
-        let task = tokio::spawn(http::serve(listener, "health checks", answer));
+        let task = tokio::spawn(http::serve_http(listener, "health checks", handler));
         Ok(Self {
-            said,
+            health_tx,
             task: task.abort_handle(),
         })
     }
 }
 
-impl Drop for Probe {
+impl Drop for HealthCheckServer {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-impl Health {
-    fn of(ServiceName(name): &ServiceName) -> Self {
-        let service = name.rsplit_once(':').map_or(name.as_str(), |it| it.0);
+impl ServiceHealth {
+    fn without_endpoints(ServiceName(name): &ServiceName) -> Self {
+        let service = name.rsplit_once(':').map_or(name.as_str(), |parts| parts.0);
         let (namespace, name) = service.split_once('/').unwrap_or(("", service));
         Self {
             namespace: namespace.to_owned(),
             name: name.to_owned(),
-            endpoints: BTreeSet::new(),
+            local_endpoints: BTreeSet::new(),
         }
     }
 
-    fn answer(&self) -> Response<String> {
-        let count = self.endpoints.len();
+    fn to_http_response(&self) -> Response<String> {
+        let count = self.local_endpoints.len();
         let status = match count {
             0 => StatusCode::SERVICE_UNAVAILABLE,
             _ => StatusCode::OK,
         };
-        let text = json!({
+        let body = json!({
             "service": {"namespace": self.namespace, "name": self.name},
             "localEndpoints": count,
             "serviceProxyHealthy": true,
         });
-        let mut answer = http::json(status, &text);
-        answer.headers_mut().insert(WEIGHT, count.into());
-        answer
+        let mut response = http::json_response(status, &body);
+        response
+            .headers_mut()
+            .insert(ENDPOINT_WEIGHT_HEADER, count.into());
+        response
     }
 }
 
-/// What is to be answered where. The ports of a Service are one to whoever asks.
-fn wanted(desired: &Desired, surroundings: &Surroundings) -> BTreeMap<SocketAddr, Health> {
-    let mut wanted = BTreeMap::new();
-    for (name, service) in desired.services.iter() {
-        let Some(port) = service.health_check_port else {
+/// Returns the health to report on each listen address. The endpoints of all ports of a Service are
+/// counted together.
+fn health_by_listen_address(
+    applied_desired: &DesiredState,
+    node_facts: &NodeFacts,
+) -> BTreeMap<SocketAddr, ServiceHealth> {
+    let mut health_by_address = BTreeMap::new();
+    for (name, service) in applied_desired.services.iter() {
+        let Some(port) = service.health_check_node_port else {
             continue;
         };
-        let here = service.endpoints.iter().filter(|&(&addr, endpoint)| {
-            endpoint.condition == Condition::Ready && compile::is_here(addr, endpoint, surroundings)
+        let local_ready = service.endpoints.iter().filter(|&(&addr, endpoint)| {
+            endpoint.condition == EndpointCondition::Ready
+                && compile::is_on_this_node(addr, endpoint, node_facts)
         });
-        let here: BTreeSet<IpAddr> = here.map(|(addr, _)| addr.ip()).collect();
-        for &ip in &surroundings.node_port_addresses {
-            let health = wanted
+        let local_ready: BTreeSet<IpAddr> = local_ready.map(|(addr, _)| addr.ip()).collect();
+        for &ip in &node_facts.node_port_addresses {
+            let health = health_by_address
                 .entry(SocketAddr::new(ip, port))
-                .or_insert_with(|| Health::of(name));
-            health.endpoints.extend(&here);
+                .or_insert_with(|| ServiceHealth::without_endpoints(name));
+            health.local_endpoints.extend(&local_ready);
         }
     }
-    wanted
+    health_by_address
 }

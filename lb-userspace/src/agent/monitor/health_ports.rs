@@ -6,16 +6,18 @@
 
 use std::{io, net::SocketAddr};
 
-use lb_node::datapath::{Datapath, Steering};
+use lb_node::datapath::{Datapath, SocketSteering};
 use tokio::net::TcpListener;
 
-use crate::kube_proxy::{Handle, Mode};
+use crate::kube_proxy::{Mode, ServiceProxyHandle};
 
+/// Opens listeners for kube-proxy's health ports, through the socket lookup program if that is
+/// attached and by a plain bind otherwise.
 #[derive(Clone)]
-pub(crate) struct HealthPorts(Option<Steering>);
+pub(crate) struct HealthPortBinder(Option<SocketSteering>);
 
-impl HealthPorts {
-    pub(crate) fn new(kube_proxy: Option<&Handle>, datapath: &mut Datapath) -> Self {
+impl HealthPortBinder {
+    pub(crate) fn new(kube_proxy: Option<&ServiceProxyHandle>, datapath: &mut Datapath) -> Self {
         if kube_proxy.is_none_or(|handle| handle.status.borrow().mode != Mode::Auto) {
             return Self(None);
         }

@@ -1,7 +1,7 @@
-//! kube-proxy's health port, which the agent can serve in its place: load balancers before the nodes ask
-//! `/healthz` whether they may send to this one, and probes ask `/livez` whether it works.
+//! Serves kube-proxy's health port in its place. External load balancers query `/healthz` to learn
+//! whether they may send traffic to this node, and liveness probes query `/livez`.
 //!
-//! Answers as kube-proxy does (kubernetes `pkg/proxy/healthcheck/proxy_health.go`).
+//! The responses match those of kube-proxy (kubernetes `pkg/proxy/healthcheck/proxy_health.go`).
 
 use std::{
     net::SocketAddr,
@@ -13,63 +13,77 @@ use k8s_openapi::jiff::Timestamp;
 use serde_json::json;
 use tokio::{net::TcpListener, sync::watch, task::JoinSet};
 
-use super::health_ports::HealthPorts;
-use crate::{kube_proxy::Handle, observe::http};
+use super::health_ports::HealthPortBinder;
+use crate::{kube_proxy::ServiceProxyHandle, observe::http};
 
-/// After so long without a sign of life the agent hangs.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Time without a heartbeat from the main loop after which the agent is reported as unhealthy.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Serves the port: always at `--healthz`, or in turns with kube-proxy.
-pub(crate) struct Healthz {
-    sign: watch::Sender<Sign>,
-    ports: HealthPorts,
-    kube_proxy: Option<Handle>,
+/// Serves `/healthz` and `/livez`: permanently on the `--healthz` address, or on kube-proxy's
+/// address while Naru replaces kube-proxy.
+pub(crate) struct HealthzServer {
+    heartbeat: watch::Sender<Heartbeat>,
+    port_binder: HealthPortBinder,
+    kube_proxy: Option<ServiceProxyHandle>,
     /// The servers that run only while Naru replaces kube-proxy.
-    shared: Option<JoinSet<()>>,
+    kube_proxy_port_servers: Option<JoinSet<()>>,
 }
 
-/// What is known of the agent and its node.
+/// The latest heartbeat of the agent's main loop, with the state of its node.
 #[derive(Clone, Copy, Debug)]
-struct Sign {
-    at: Instant,
-    /// The node is about to be removed.
-    leaving: bool,
+struct Heartbeat {
+    sent_at: Instant,
+    /// Whether the node is about to be removed from the cluster.
+    is_node_leaving: bool,
 }
 
-impl Healthz {
-    pub(crate) fn new(ports: HealthPorts, kube_proxy: Option<Handle>) -> Self {
-        let at = Instant::now();
+impl HealthzServer {
+    pub(crate) fn new(
+        port_binder: HealthPortBinder,
+        kube_proxy: Option<ServiceProxyHandle>,
+    ) -> Self {
+        let sent_at = Instant::now();
         Self {
-            sign: watch::Sender::new(Sign { at, leaving: false }),
-            ports,
+            heartbeat: watch::Sender::new(Heartbeat {
+                sent_at,
+                is_node_leaving: false,
+            }),
+            port_binder,
             kube_proxy,
-            shared: None,
+            kube_proxy_port_servers: None,
         }
     }
 
-    /// Answers on a listener for as long as the agent runs.
+    /// Spawns a task that serves the health endpoints on `listener` until the agent exits.
     pub(crate) fn serve(&mut self, listener: TcpListener) {
         tokio::spawn(self.build_server(listener));
     }
 
-    /// Gives a sign of life, and takes over or returns kube-proxy's port.
-    pub(crate) fn tell(&mut self, leaving: bool) {
-        let at = Instant::now();
-        self.sign.send_replace(Sign { at, leaving });
+    /// Records a heartbeat, and starts or stops serving kube-proxy's health port, depending on
+    /// whether Naru currently replaces kube-proxy.
+    pub(crate) fn record_heartbeat(&mut self, is_node_leaving: bool) {
+        let sent_at = Instant::now();
+        self.heartbeat.send_replace(Heartbeat {
+            sent_at,
+            is_node_leaving,
+        });
         let handle = self.kube_proxy.as_ref();
-        match handle.filter(|handle| handle.status.borrow().is_naru()) {
-            None => self.shared = None,
-            Some(_) if self.shared.is_some() => {}
-            Some(handle) => self.shared = Some(self.start_servers(&handle.healthz)),
+        match handle.filter(|handle| handle.status.borrow().is_served_by_naru()) {
+            None => self.kube_proxy_port_servers = None,
+            Some(_) if self.kube_proxy_port_servers.is_some() => {}
+            Some(handle) => {
+                self.kube_proxy_port_servers = Some(self.start_servers(&handle.healthz_addresses))
+            }
         }
     }
 
     fn start_servers(&self, addresses: &[SocketAddr]) -> JoinSet<()> {
         let mut servers = JoinSet::new();
         for &address in addresses {
-            match self.ports.listen(address) {
+            match self.port_binder.listen(address) {
                 Ok(listener) => drop(servers.spawn(self.build_server(listener))),
-                // The host has no IPv6.
+                // The host probably has IPv6 disabled, which is harmless because another address is
+                // served.
                 Err(error) if address.is_ipv6() && !servers.is_empty() => {
                     tracing::debug!("/healthz is not served at {address}: {error}");
                 }
@@ -82,37 +96,42 @@ impl Healthz {
     }
 
     fn build_server(&self, listener: TcpListener) -> impl Future<Output = ()> + use<> {
-        let sign = self.sign.subscribe();
-        http::serve(listener, "--healthz", move |request| {
-            let answer = answer(request.uri().path(), *sign.borrow());
-            async { answer }
+        let heartbeat = self.heartbeat.subscribe();
+        http::serve_http(listener, "--healthz", move |request| {
+            let response = build_health_response(request.uri().path(), *heartbeat.borrow());
+            async { response }
         })
     }
 }
 
-fn answer(path: &str, sign: Sign) -> Response<String> {
-    let silent = sign.at.elapsed();
-    let healthy = silent < PATIENCE;
+fn build_health_response(path: &str, heartbeat: Heartbeat) -> Response<String> {
+    let heartbeat_age = heartbeat.sent_at.elapsed();
+    let healthy = heartbeat_age < HEARTBEAT_TIMEOUT;
     let now = Timestamp::now();
-    let updated = if healthy { now } else { now - silent };
-    let mut text = json!({
+    let updated = if healthy { now } else { now - heartbeat_age };
+    let mut body = json!({
         "lastUpdated": updated.to_string(),
         "currentTime": now.to_string(),
         "healthy": healthy,
     });
-    let well = match path {
+    let is_ok = match path {
         "/livez" => healthy,
         "/healthz" => {
-            text["nodeEligible"] = (!sign.leaving).into();
-            healthy && !sign.leaving
+            body["nodeEligible"] = (!heartbeat.is_node_leaving).into();
+            healthy && !heartbeat.is_node_leaving
         }
-        _ => return http::plain(StatusCode::NOT_FOUND, "they are at /healthz and /livez\n"),
+        _ => {
+            return http::text_response(
+                StatusCode::NOT_FOUND,
+                "the health endpoints are /healthz and /livez\n",
+            );
+        }
     };
-    let status = match well {
+    let status = match is_ok {
         true => StatusCode::OK,
         false => StatusCode::SERVICE_UNAVAILABLE,
     };
-    http::json(status, &text)
+    http::json_response(status, &body)
 }
 
 #[cfg(test)]
@@ -120,17 +139,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_agent_that_hangs_is_not_well_and_a_node_that_leaves_gets_nothing_more() {
-        let said = |silent, leaving| {
-            let at = Instant::now().checked_sub(Duration::from_secs(silent));
-            let sign = Sign {
-                at: at.unwrap(),
-                leaving,
+    fn hung_agent_fails_healthz_and_livez_but_leaving_node_fails_only_healthz() {
+        let status_codes = |heartbeat_age_secs, is_node_leaving| {
+            let sent_at = Instant::now().checked_sub(Duration::from_secs(heartbeat_age_secs));
+            let heartbeat = Heartbeat {
+                sent_at: sent_at.unwrap(),
+                is_node_leaving,
             };
-            ["/healthz", "/livez", "/"].map(|path| answer(path, sign).status().as_u16())
+            ["/healthz", "/livez", "/"]
+                .map(|path| build_health_response(path, heartbeat).status().as_u16())
         };
-        assert_eq!(said(0, false), [200, 200, 404]);
-        assert_eq!(said(0, true), [503, 200, 404]);
-        assert_eq!(said(31, false), [503, 503, 404]);
+        assert_eq!(status_codes(0, false), [200, 200, 404]);
+        assert_eq!(status_codes(0, true), [503, 200, 404]);
+        assert_eq!(status_codes(31, false), [503, 503, 404]);
     }
 }

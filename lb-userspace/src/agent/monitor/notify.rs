@@ -1,11 +1,12 @@
-//! A program of the administrator that is told what happens here, as keepalived's notify scripts are.
+//! Runs the administrator's `--notify` program on VIP and service events, like keepalived's notify
+//! scripts.
 //!
-//! A task of its own compares what it has told with what is, so the agent never waits for it. What
-//! has changed back before its turn came is not told.
+//! A separate task compares the last notified state with the current state, so the agent never
+//! waits for the program. A change that is reverted before the program can run produces no event.
 
 use std::{collections::BTreeSet, net::IpAddr, path::PathBuf, process::Stdio, time::Duration};
 
-use lb_model::{Service, ServiceName, Shared};
+use lb_model::{PersistentMap, Service, ServiceName};
 use nix::{
     sys::signal::{Signal, killpg},
     unistd::{AccessFlags, Pid, access},
@@ -17,84 +18,88 @@ use tokio::{
     time::timeout,
 };
 
-/// Programs that run at a time.
-const AT_ONCE: usize = 8;
-/// How long one may run.
-const LIMIT: Duration = Duration::from_secs(30);
-/// How long an agent that stops waits for them.
-const FAREWELL: Duration = Duration::from_secs(5);
+/// Maximum number of instances of the notify program that run concurrently.
+const MAX_CONCURRENT_RUNS: usize = 8;
+/// Time after which a running notify program is killed.
+const RUN_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum time that a stopping agent waits for notify programs to finish.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What is told of.
+/// The VIP or service that a notification is about.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Subject {
-    /// Well while this node announces it.
-    Address(IpAddr),
-    /// Well while it has a backend that takes new flows.
+enum EventSubject {
+    /// A VIP, which counts as up while this node announces it.
+    Vip(IpAddr),
+    /// A service, which counts as up while it has a backend that accepts new flows.
     Service(ServiceName),
 }
 
-/// What is so now. The services are shared with the agent's, so that a copy costs little.
+/// The currently announced VIPs and applied services. The service map shares its storage with the
+/// agent's, so cloning is cheap.
 #[derive(Clone, Default, PartialEq)]
-struct Now {
-    addresses: BTreeSet<IpAddr>,
-    services: Shared<ServiceName, Service>,
+struct CurrentState {
+    announced_vips: BTreeSet<IpAddr>,
+    services: PersistentMap<ServiceName, Service>,
 }
 
-/// What the program was told last.
+/// The state that was last reported to the notify program.
 #[derive(Default)]
-struct Told {
-    addresses: BTreeSet<IpAddr>,
-    without_backend: BTreeSet<ServiceName>,
+struct NotifiedState {
+    announced_vips: BTreeSet<IpAddr>,
+    services_without_backend: BTreeSet<ServiceName>,
 }
 
-/// Tells a program; see `--notify`.
-pub(crate) struct Hook {
-    now: watch::Sender<Now>,
+/// Handle to the task that runs the `--notify` program.
+pub(crate) struct NotifyHook {
+    state_tx: watch::Sender<CurrentState>,
     task: JoinHandle<()>,
 }
 
-// === impl Hook ===
+// === impl NotifyHook ===
 
-impl Hook {
-    /// `addresses` are those that an earlier agent of this node has left.
-    pub(crate) fn start(program: PathBuf, node: String, addresses: BTreeSet<IpAddr>) -> Self {
+impl NotifyHook {
+    /// Spawns the notification task. `announced_vips` are the VIPs left by this node's previous
+    /// agent, which produce no `address-gained` event.
+    pub(crate) fn start(program: PathBuf, node: String, announced_vips: BTreeSet<IpAddr>) -> Self {
         if let Err(error) = access(&program, AccessFlags::X_OK) {
             let program = program.display();
             tracing::error!("--notify {program} cannot be run: {}", error.desc());
         }
-        let told = Told {
-            addresses: addresses.clone(),
-            ..Told::default()
+        let notified = NotifiedState {
+            announced_vips: announced_vips.clone(),
+            ..NotifiedState::default()
         };
-        let (now, changes) = watch::channel(Now {
-            addresses,
-            ..Now::default()
+        let (state_tx, state_rx) = watch::channel(CurrentState {
+            announced_vips,
+            ..CurrentState::default()
         });
-        let task = tokio::spawn(tell_all(program, node, told, changes));
-        Self { now, task }
+        let task = tokio::spawn(run_notification_loop(program, node, notified, state_rx));
+        Self { state_tx, task }
     }
 
-    /// Has the program know of what this node announces and serves.
-    pub(crate) fn tell(
+    /// Passes the currently announced VIPs and applied services to the notification task, without
+    /// waiting for the program.
+    pub(crate) fn update_state(
         &self,
-        addresses: BTreeSet<IpAddr>,
-        services: &Shared<ServiceName, Service>,
+        announced_vips: BTreeSet<IpAddr>,
+        services: &PersistentMap<ServiceName, Service>,
     ) {
-        let now = Now {
-            addresses,
+        let current = CurrentState {
+            announced_vips,
             services: services.clone(),
         };
-        self.now.send_if_modified(|before| {
-            let changed = *before != now;
-            *before = now;
+        self.state_tx.send_if_modified(|previous| {
+            let changed = *previous != current;
+            *previous = current;
             changed
         });
     }
 
-    /// Lets those programs end that run, and tells what is not told yet.
-    pub(crate) async fn end(self) {
-        drop(self.now);
-        if timeout(FAREWELL, self.task).await.is_err() {
+    /// Delivers the pending events and waits for the running programs, for at most
+    /// `SHUTDOWN_TIMEOUT`.
+    pub(crate) async fn shut_down(self) {
+        drop(self.state_tx);
+        if timeout(SHUTDOWN_TIMEOUT, self.task).await.is_err() {
             tracing::warn!(
                 "the program of --notify is still running; the agent does not wait for it"
             );
@@ -102,46 +107,54 @@ impl Hook {
     }
 }
 
-async fn tell_all(program: PathBuf, node: String, mut told: Told, mut now: watch::Receiver<Now>) {
+/// Runs `program` for each difference between the notified state and the current state, until the
+/// channel closes and no event is pending.
+async fn run_notification_loop(
+    program: PathBuf,
+    node: String,
+    mut notified: NotifiedState,
+    mut state_rx: watch::Receiver<CurrentState>,
+) {
     let mut running = JoinSet::new();
-    let mut busy = BTreeSet::new();
-    let mut ends = false;
+    let mut busy_subjects = BTreeSet::new();
+    let mut is_closed = false;
     loop {
-        // A copy, since the agent could not change what is borrowed.
-        let current = now.borrow_and_update().clone();
-        for (subject, well) in told.news(&current) {
-            // One after the other of the same subject: the last word is the truth.
-            if running.len() == AT_ONCE || !busy.insert(subject.clone()) {
+        // Clone the state, because a held borrow would block the agent's updates.
+        let current = state_rx.borrow_and_update().clone();
+        for (subject, is_up) in notified.pending_events(&current) {
+            // Events for one subject run sequentially, so the last one delivered reflects the
+            // current state.
+            if running.len() == MAX_CONCURRENT_RUNS || !busy_subjects.insert(subject.clone()) {
                 continue;
             }
-            told.note(&subject, well);
-            let (event, name) = subject.event(well);
+            notified.mark_notified(&subject, is_up);
+            let (event, name) = subject.program_arguments(is_up);
             let mut command = Command::new(&program);
             command.args([event, &name]).env("NARU_NODE", &node);
             let program = program.clone();
             running.spawn(async move {
-                match run(command, LIMIT).await {
+                match run_with_timeout(command, RUN_TIMEOUT).await {
                     Ok(()) => tracing::debug!("{} {event} {name}: done", program.display()),
-                    Err(why) => tracing::error!("{} {event} {name}: {why}", program.display()),
+                    Err(error) => tracing::error!("{} {event} {name}: {error}", program.display()),
                 }
                 subject
             });
         }
-        if ends && running.is_empty() {
+        if is_closed && running.is_empty() {
             return;
         }
         tokio::select! {
-            changed = now.changed(), if !ends => ends = changed.is_err(),
-            Some(ended) = running.join_next() => if let Ok(subject) = ended {
-                busy.remove(&subject);
+            changed = state_rx.changed(), if !is_closed => is_closed = changed.is_err(),
+            Some(finished) = running.join_next() => if let Ok(subject) = finished {
+                busy_subjects.remove(&subject);
             }
         }
     }
 }
 
-/// Runs it to its end, which comes after `limit` at the latest.
-async fn run(mut command: Command, limit: Duration) -> Result<(), String> {
-    // In a group of its own, which ends as a whole.
+/// Runs `command` to completion, and kills it and its children if it exceeds `limit`.
+async fn run_with_timeout(mut command: Command, limit: Duration) -> Result<(), String> {
+    // Use a new process group, so that a timeout also kills the program's children.
     let child = command.stdin(Stdio::null()).process_group(0).spawn();
     let mut child = child.map_err(|error| format!("cannot be started: {error}"))?;
     let group = child.id().and_then(|id| i32::try_from(id).ok());
@@ -150,7 +163,7 @@ async fn run(mut command: Command, limit: Duration) -> Result<(), String> {
         Ok(Ok(status)) => Err(format!("failed: {status}")),
         Ok(Err(error)) => Err(error.to_string()),
         Err(_) => {
-            let killed = group.map(|it| killpg(Pid::from_raw(it), Signal::SIGKILL));
+            let killed = group.map(|group_id| killpg(Pid::from_raw(group_id), Signal::SIGKILL));
             match killed {
                 Some(Err(error)) => Err(format!(
                     "has run for {limit:?} and cannot be killed: {error}"
@@ -161,45 +174,52 @@ async fn run(mut command: Command, limit: Duration) -> Result<(), String> {
     }
 }
 
-// === impl Subject ===
+// === impl EventSubject ===
 
-impl Subject {
-    /// The arguments of the program.
-    fn event(&self, well: bool) -> (&'static str, String) {
-        match (self, well) {
-            (Self::Address(ip), true) => ("address-gained", ip.to_string()),
-            (Self::Address(ip), false) => ("address-lost", ip.to_string()),
+impl EventSubject {
+    /// Returns the two arguments for the notify program: the event name, and the VIP or service
+    /// name.
+    fn program_arguments(&self, is_up: bool) -> (&'static str, String) {
+        match (self, is_up) {
+            (Self::Vip(ip), true) => ("address-gained", ip.to_string()),
+            (Self::Vip(ip), false) => ("address-lost", ip.to_string()),
             (Self::Service(name), true) => ("service-up", name.to_string()),
             (Self::Service(name), false) => ("service-down", name.to_string()),
         }
     }
 }
 
-// === impl Told ===
+// === impl NotifiedState ===
 
-impl Told {
-    /// What is otherwise now, and whether it is well. Nothing is said of a service that is gone.
-    fn news(&mut self, now: &Now) -> Vec<(Subject, bool)> {
-        self.without_backend
-            .retain(|name| now.services.contains_key(name));
-        let moved = self.addresses.symmetric_difference(&now.addresses);
-        let moved = moved.map(|ip| (Subject::Address(*ip), now.addresses.contains(ip)));
-        let services = now.services.iter();
-        let services = services.filter(|(_, it)| it.protocol().is_some());
+impl NotifiedState {
+    /// Returns the VIPs and services whose state differs from the last notification, each with
+    /// whether it is now up. A deleted service is forgotten without an event.
+    fn pending_events(&mut self, current: &CurrentState) -> Vec<(EventSubject, bool)> {
+        self.services_without_backend
+            .retain(|name| current.services.contains_key(name));
+        let changed_vips = self
+            .announced_vips
+            .symmetric_difference(&current.announced_vips);
+        let changed_vips =
+            changed_vips.map(|ip| (EventSubject::Vip(*ip), current.announced_vips.contains(ip)));
+        let services = current.services.iter();
+        let services = services.filter(|(_, service)| service.protocol().is_some());
         let changed = services.filter_map(|(name, service)| {
-            let served = service.is_served();
-            let news = served == self.without_backend.contains(name);
-            news.then(|| (Subject::Service(name.clone()), served))
+            let served = service.has_usable_endpoint();
+            let has_changed = served == self.services_without_backend.contains(name);
+            has_changed.then(|| (EventSubject::Service(name.clone()), served))
         });
-        moved.chain(changed).collect()
+        changed_vips.chain(changed).collect()
     }
 
-    fn note(&mut self, subject: &Subject, well: bool) {
-        match (subject, well) {
-            (Subject::Address(ip), true) => self.addresses.insert(*ip),
-            (Subject::Address(ip), false) => self.addresses.remove(ip),
-            (Subject::Service(name), true) => self.without_backend.remove(name),
-            (Subject::Service(name), false) => self.without_backend.insert(name.clone()),
+    fn mark_notified(&mut self, subject: &EventSubject, is_up: bool) {
+        match (subject, is_up) {
+            (EventSubject::Vip(ip), true) => self.announced_vips.insert(*ip),
+            (EventSubject::Vip(ip), false) => self.announced_vips.remove(ip),
+            (EventSubject::Service(name), true) => self.services_without_backend.remove(name),
+            (EventSubject::Service(name), false) => {
+                self.services_without_backend.insert(name.clone())
+            }
         };
     }
 }

@@ -1,4 +1,5 @@
-//! What keeps packets from reaching the backends although all is in place.
+//! Detects sysctls, routes and options that keep packets from reaching the backends even though the
+//! maps are correct.
 
 use std::{
     cell::LazyCell,
@@ -9,169 +10,186 @@ use std::{
 };
 
 use lb_common::{Backend, Family, Mode};
-use lb_model::Desired;
+use lb_model::DesiredState;
 use lb_node::{
     compile::image::MapImage,
-    net::{Link, Snapshot, is_local_endpoint},
+    net::{Link, NetworkSnapshot, is_local_endpoint},
 };
 
 use crate::agent::{
     Options,
-    apply::InForce,
+    apply::AppliedState,
     host::{backend_routes::BackendRoutes, interfaces, links::Links},
-    peer::members::Cluster,
+    peer::members::GossipState,
 };
 
-/// So often it is looked at most for what other endpoints may bring to warn of: that goes over all
-/// of them, and they may change many times a second.
-const OFTEN: Duration = Duration::from_secs(1);
+/// Minimum interval between misconfiguration checks that are triggered by endpoint changes. A check
+/// visits every endpoint, and endpoints may change many times a second.
+const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What is in the way, as far as it was looked for.
+/// The failures of the last reconcile, and the misconfigurations found by the last check.
 #[derive(Debug, Default)]
 pub(crate) struct Warnings {
-    /// What the last reconcile could not do. It is tried again while there is any.
-    pub(crate) failures: Vec<String>,
-    /// What keeps packets from their backends.
-    pub(crate) found: BTreeSet<String>,
-    /// What that goes by of the kernel's settings, which change without notice.
-    settings: Settings,
-    /// When it was looked for that last.
-    last: Option<Instant>,
-    put_off: bool,
+    /// The error messages of the last reconcile. The reconcile is retried on every tick while there
+    /// are any.
+    pub(crate) reconcile_failures: Vec<String>,
+    /// A warning for each misconfiguration that keeps packets from their backends.
+    pub(crate) misconfigurations: BTreeSet<String>,
+    /// The sysctl values that the last check read. They are polled, because they change without
+    /// notification.
+    sysctls: SysctlSnapshot,
+    /// The time of the last misconfiguration check.
+    last_check_at: Option<Instant>,
+    is_check_deferred: bool,
 }
 
 impl Warnings {
-    fn is_long_ago(&self) -> bool {
-        self.last.is_none_or(|last| last.elapsed() >= OFTEN)
+    fn has_check_interval_elapsed(&self) -> bool {
+        self.last_check_at
+            .is_none_or(|checked_at| checked_at.elapsed() >= MIN_CHECK_INTERVAL)
     }
 
-    /// Whether to look later, since it was looked just now.
-    pub(crate) fn puts_off(&mut self) -> bool {
-        self.put_off = !self.is_long_ago();
-        self.put_off
+    /// Defers the misconfiguration check if the last one was too recent. Returns whether it was
+    /// deferred.
+    pub(crate) fn defer_check_if_recent(&mut self) -> bool {
+        self.is_check_deferred = !self.has_check_interval_elapsed();
+        self.is_check_deferred
     }
 
-    /// Whether it is time to look for what was put off, or a setting has changed.
-    pub(crate) fn is_due(&self) -> bool {
-        self.is_long_ago() && (self.put_off || self.settings.have_changed())
+    /// Returns whether a check is due: the minimum interval has elapsed, and a check was deferred
+    /// or a sysctl has changed.
+    pub(crate) fn is_check_due(&self) -> bool {
+        self.has_check_interval_elapsed()
+            && (self.is_check_deferred || self.sysctls.has_any_changed())
     }
 
-    /// Notes what could not be done, and leaves what an earlier agent has.
-    pub(crate) fn fail(&mut self, failure: String) {
-        tracing::error!("{failure}; the previous agent's settings stay in force");
-        self.failures.push(failure);
+    /// Logs and records a failure to apply the configuration at startup, after which the previous
+    /// agent's configuration stays in the maps.
+    pub(crate) fn record_startup_failure(&mut self, failure: String) {
+        tracing::error!("{failure}; the previous agent's settings remain in effect");
+        self.reconcile_failures.push(failure);
     }
 
-    /// Looks for what is in the way of traffic, and logs what is new.
-    pub(crate) fn look(
+    /// Checks for misconfigurations that block traffic, and logs those that are new.
+    pub(crate) fn check_misconfigurations(
         &mut self,
         options: &Options,
-        in_force: &InForce,
-        cluster: &Cluster,
-        snapshot: &Snapshot,
-        (links, remote): (&Links, &BackendRoutes),
+        applied: &AppliedState,
+        gossip: &GossipState,
+        snapshot: &NetworkSnapshot,
+        (links, backend_routes): (&Links, &BackendRoutes),
     ) {
-        let mut settings = Settings::default();
-        let found = find(
-            (options, &mut settings),
-            &in_force.image,
-            &in_force.desired,
+        let mut sysctls = SysctlSnapshot::default();
+        let misconfigurations = find_misconfigurations(
+            (options, &mut sysctls),
+            &applied.map_image,
+            &applied.desired,
             snapshot,
-            (links, remote),
-            |node| cluster.is_settled().then(|| cluster.has_met(node)),
+            (links, backend_routes),
+            |node| gossip.is_converged().then(|| gossip.is_known_peer(node)),
         );
-        for warning in found.difference(&self.found) {
+        for warning in misconfigurations.difference(&self.misconfigurations) {
             tracing::warn!("{warning}");
         }
-        self.found = found;
-        self.settings = settings;
-        self.last = Some(Instant::now());
-        self.put_off = false;
+        self.misconfigurations = misconfigurations;
+        self.sysctls = sysctls;
+        self.last_check_at = Some(Instant::now());
+        self.is_check_deferred = false;
     }
 }
 
-/// Looks at sysctls and routes; each warning names the object and the remedy.
-/// `is_met` tells whether a node runs Naru, where that is known.
-fn find(
-    (options, settings): (&Options, &mut Settings),
+/// Checks sysctls, routes and options, and returns warnings that each name the object and the
+/// remedy. `runs_naru` returns whether a node runs Naru, or `None` if that is not known yet.
+fn find_misconfigurations(
+    (options, sysctls): (&Options, &mut SysctlSnapshot),
     image: &MapImage,
-    desired: &Desired,
-    snapshot: &Snapshot,
-    (links, remote): (&Links, &BackendRoutes),
-    is_met: impl Fn(&str) -> Option<bool>,
+    applied_desired: &DesiredState,
+    snapshot: &NetworkSnapshot,
+    (links, backend_routes): (&Links, &BackendRoutes),
+    runs_naru: impl Fn(&str) -> Option<bool>,
 ) -> BTreeSet<String> {
     let mut warnings = BTreeSet::new();
-    let image = &for_packets(image, desired);
-    forwarding(settings, image, snapshot, &mut warnings);
-    snat(options, links, snapshot, &mut warnings);
-    warnings.extend(lax_arp(settings, links, snapshot).filter(|_| options.announce));
-    peers(options, image, desired, is_met, &mut warnings);
-    warnings.extend(told(desired));
-    routes(
+    let image = &image_with_forwarded_backends(image, applied_desired);
+    check_ip_forwarding(sysctls, image, snapshot, &mut warnings);
+    check_snat_addresses(options, links, snapshot, &mut warnings);
+    warnings
+        .extend(check_ipvs_strict_arp(sysctls, links, snapshot).filter(|_| options.announce_vips));
+    check_dsr_fallback_to_nat(options, image, applied_desired, runs_naru, &mut warnings);
+    warnings.extend(check_ecmp_compatibility(applied_desired));
+    check_backend_routes(
         options,
         image,
-        desired,
+        applied_desired,
         snapshot,
-        (links, remote),
+        (links, backend_routes),
         &mut warnings,
     );
-    if links.missing.is_empty() && !links.selected().any(|index| links.faces_clients(index)) {
-        warnings.insert(no_uplink(options, snapshot));
+    if links.missing_interfaces.is_empty()
+        && !links
+            .selected_interfaces()
+            .any(|index| links.is_client_facing(index))
+    {
+        warnings.insert(no_uplink_warning(options, snapshot));
     }
     warnings
 }
 
-/// The interfaces and those backends that packets go to: sockets reach theirs without
-/// Naru's forwarding.
-fn for_packets(image: &MapImage, desired: &Desired) -> MapImage {
-    let services = desired.services.values();
+/// Returns a reduced map image with the interfaces and only those backends that receive forwarded
+/// packets. Backends reached only by socket-level load balancing do not depend on forwarding.
+fn image_with_forwarded_backends(image: &MapImage, applied_desired: &DesiredState) -> MapImage {
+    let services = applied_desired.services.values();
     let mut backends = image.backends.clone();
-    if !services.clone().all(|service| service.takes_packets()) {
+    if !services
+        .clone()
+        .all(|service| service.is_externally_reachable())
+    {
         let reached: BTreeSet<IpAddr> = services
-            .filter(|service| service.takes_packets())
+            .filter(|service| service.is_externally_reachable())
             .flat_map(|service| service.endpoints.keys().map(SocketAddr::ip))
             .collect();
-        let all = backends.into_iter();
-        backends = all
+        let all_backends = backends.into_iter();
+        backends = all_backends
             .filter(|(_, backend)| reached.contains(&backend.addr.to_ip()))
             .collect();
     }
     MapImage {
         backends,
-        former: image.former.clone(),
+        superseded_backends: image.superseded_backends.clone(),
         devices: image.devices.clone(),
         ..MapImage::default()
     }
 }
 
-/// Explains that no interface faces clients, and suggests the cards that could.
-fn no_uplink(options: &Options, snapshot: &Snapshot) -> String {
-    let cause = match interfaces::is_auto(&options.interfaces) {
+/// Formats the warning that no interface faces clients, and suggests a NIC that could.
+fn no_uplink_warning(options: &Options, snapshot: &NetworkSnapshot) -> String {
+    let cause = match interfaces::is_discovery_enabled(&options.interfaces) {
         true => "there is no default route, and no interface is in the subnet of a virtual IP",
         false => "no --interface matches one",
     };
     let mut links = snapshot.links.values();
-    let card = links.find(|link| {
+    let nic = links.find(|link| {
         let has_subnet = snapshot.subnets(link.index).next().is_some();
         has_subnet && !link.is_tunnel() && snapshot.leads_off_host(link, false)
     });
-    let remedy = card.map_or_else(String::new, |Link { name, .. }| {
-        let arguments = interfaces::arguments_to_add(&options.interfaces, name);
+    let remedy = nic.map_or_else(String::new, |Link { name, .. }| {
+        let arguments = interfaces::arguments_to_add_interface(&options.interfaces, name);
         format!("; if clients are behind {name}, add {arguments}")
     });
     format!("waiting for an interface that leads to clients: {cause}{remedy}")
 }
 
-fn forwarding(
-    settings: &mut Settings,
+/// Warns of each attached interface on which IP forwarding is disabled although some backends need
+/// it.
+fn check_ip_forwarding(
+    sysctls: &mut SysctlSnapshot,
     image: &MapImage,
-    snapshot: &Snapshot,
+    snapshot: &NetworkSnapshot,
     warnings: &mut BTreeSet<String>,
 ) {
-    let host = snapshot.host_addresses();
-    let backends = image.backends.values().map(|it| it.addr.to_ip());
+    let host_addresses = snapshot.host_addresses();
+    let backends = image.backends.values().map(|backend| backend.addr.to_ip());
     let families: BTreeSet<Family> = backends
-        .filter(|addr| !host.contains(addr))
+        .filter(|addr| !host_addresses.contains(addr))
         .map(Family::of)
         .collect();
     for family in families {
@@ -182,13 +200,14 @@ fn forwarding(
             .filter_map(|index| snapshot.links.get(index))
         {
             let path = format!("/proc/sys/net/{directory}/conf/{name}/forwarding");
-            if settings.read(path).as_deref() != Some("0") {
+            if sysctls.read_and_record(path).as_deref() != Some("0") {
                 continue;
             }
             let key = match family {
                 // sysctl(8) writes the dot in `flannel.1` as a slash.
                 Family::V4 => name.replace('.', "/"),
-                // The IPv6 stack forwards only by the global setting, which sets every interface's too.
+                // IPv6 forwarding depends on the global sysctl, which also sets the value of every
+                // interface.
                 Family::V6 => "all".to_owned(),
             };
             warnings.insert(format!(
@@ -199,17 +218,23 @@ fn forwarding(
     }
 }
 
-/// Warns if the kernel answers ARP for the addresses of kube-proxy in IPVS mode, as it then does on every
-/// node.
-fn lax_arp(settings: &mut Settings, links: &Links, snapshot: &Snapshot) -> Option<String> {
+/// Returns a warning if `arp_ignore` is 0 while kube-proxy runs in IPVS mode, because the kernel of
+/// every node then answers ARP for the Service addresses.
+fn check_ipvs_strict_arp(
+    sysctls: &mut SysctlSnapshot,
+    links: &Links,
+    snapshot: &NetworkSnapshot,
+) -> Option<String> {
     let ipvs = snapshot.links.values().find(|link| link.is_ipvs())?;
     let mut is_off = |name: &str| {
         let path = format!("/proc/sys/net/ipv4/conf/{name}/arp_ignore");
-        settings.read(path).as_deref() == Some("0")
+        sysctls.read_and_record(path).as_deref() == Some("0")
     };
-    let facing_clients = links.selected().filter(|index| links.faces_clients(*index));
-    let mut cards = facing_clients.filter_map(|index| snapshot.links.get(&index));
-    (is_off("all") && cards.any(|card| !card.noarp && is_off(&card.name))).then(|| {
+    let facing_clients = links
+        .selected_interfaces()
+        .filter(|index| links.is_client_facing(*index));
+    let mut nics = facing_clients.filter_map(|index| snapshot.links.get(&index));
+    (is_off("all") && nics.any(|nic| !nic.noarp && is_off(&nic.name))).then(|| {
         format!(
             "the kernel answers ARP for the Service addresses on {}, on every node at once; set \
              strictARP: true in kube-proxy's configuration, or set sysctl \
@@ -219,16 +244,27 @@ fn lax_arp(settings: &mut Settings, links: &Links, snapshot: &Snapshot) -> Optio
     })
 }
 
-/// Dedicated addresses that serve nobody, or not alone.
-fn snat(options: &Options, links: &Links, snapshot: &Snapshot, warnings: &mut BTreeSet<String>) {
-    for addr in &options.snat.addresses {
+/// Warns of each `--snat-address` that the host itself uses, or that is outside the subnets of the
+/// selected interfaces.
+fn check_snat_addresses(
+    options: &Options,
+    links: &Links,
+    snapshot: &NetworkSnapshot,
+    warnings: &mut BTreeSet<String>,
+) {
+    for addr in &options.snat.dedicated_addresses {
         if snapshot.has_address(*addr) {
             warnings.insert(format!(
                 "--snat-address {addr} is an address of this host, and the host's own connections \
                  use its ports; give an address that nothing else uses"
             ));
-        } else if !links.selected().any(|index| snapshot.on_link(index, *addr)) {
-            let subnets = links.selected().flat_map(|index| snapshot.subnets(index));
+        } else if !links
+            .selected_interfaces()
+            .any(|index| snapshot.is_on_link(index, *addr))
+        {
+            let subnets = links
+                .selected_interfaces()
+                .flat_map(|index| snapshot.subnets(index));
             let subnets: Vec<String> = subnets.map(|subnet| subnet.trunc().to_string()).collect();
             warnings.insert(format!(
                 "--snat-address {addr} is not in a network of any interface that Naru is attached to, \
@@ -239,31 +275,36 @@ fn snat(options: &Options, links: &Links, snapshot: &Snapshot, warnings: &mut BT
     }
 }
 
-/// Endpoints of services in mode `dsr` whose nodes nothing can be handed over to.
-fn peers(
+/// Warns of endpoints of DSR services that fall back to NAT, because packets cannot be forwarded to
+/// their node by DSR.
+fn check_dsr_fallback_to_nat(
     options: &Options,
     image: &MapImage,
-    desired: &Desired,
-    is_met: impl Fn(&str) -> Option<bool>,
+    applied_desired: &DesiredState,
+    runs_naru: impl Fn(&str) -> Option<bool>,
     warnings: &mut BTreeSet<String>,
 ) {
     let backends = image.backends.iter();
-    let backends = backends.filter(|(index, _)| !image.former.contains(*index));
-    let at = |it: &Backend| (it.addr.to_ip(), it.port.get());
-    let (nat, others): (Vec<_>, Vec<_>) = backends
-        .map(|(_, it)| it)
-        .partition(|it| it.mode() == Mode::Nat);
-    // Another service may reach the same one by nat.
-    let others: BTreeSet<_> = others.into_iter().map(at).collect();
-    let nat = nat.into_iter().map(at).filter(|it| !others.contains(it));
+    let backends = backends.filter(|(index, _)| !image.superseded_backends.contains(*index));
+    let address_of = |backend: &Backend| (backend.addr.to_ip(), backend.port.get());
+    let (nat, non_nat): (Vec<_>, Vec<_>) = backends
+        .map(|(_, backend)| backend)
+        .partition(|backend| backend.mode() == Mode::Nat);
+    // A NAT entry may belong to another service, so ignore backends that also have an entry in
+    // another mode.
+    let non_nat: BTreeSet<_> = non_nat.into_iter().map(address_of).collect();
+    let nat = nat
+        .into_iter()
+        .map(address_of)
+        .filter(|address| !non_nat.contains(address));
     let nat: BTreeSet<_> = nat.collect();
-    let services = desired.services.iter();
-    for (name, service) in services.filter(|(_, it)| it.elsewhere == Mode::Dsr) {
+    let services = applied_desired.services.iter();
+    for (name, service) in services.filter(|(_, service)| service.remote_mode == Mode::Dsr) {
         for (addr, endpoint) in &service.endpoints {
             let unknown = endpoint
                 .node
                 .as_ref()
-                .is_some_and(|it| is_met(it).is_none());
+                .is_some_and(|node| runs_naru(node).is_none());
             if unknown || !nat.contains(&(addr.ip(), addr.port())) {
                 continue;
             }
@@ -272,7 +313,7 @@ fn peers(
                     "this agent does not gossip, so endpoints on node {node} of services in mode dsr \
                      are reached by nat; run naru on both nodes with the same --gossip-key"
                 ),
-                Some(node) if is_met(node) == Some(false) => format!(
+                Some(node) if runs_naru(node) == Some(false) => format!(
                     "node {node} does not take part in gossip, so its endpoints of services in \
                      mode dsr are reached by nat; run naru there with the same --gossip-key"
                 ),
@@ -290,16 +331,17 @@ fn peers(
     }
 }
 
-/// What breaks connections of services that routers are told of, by their authors' choice.
-fn told(desired: &Desired) -> impl Iterator<Item = String> {
-    let told = desired
+/// Returns a warning for each service that is advertised by BGP but explicitly uses NAT or round
+/// robin. Its connections break when ECMP moves them to another node.
+fn check_ecmp_compatibility(applied_desired: &DesiredState) -> impl Iterator<Item = String> {
+    let advertised = applied_desired
         .services
         .iter()
-        .filter(|(_, it)| desired.is_told(it));
-    told.filter_map(|(name, service)| {
-        let choice = match (service.elsewhere, service.algorithm.hashes()) {
-            (Mode::Nat, _) if service.chosen.mode => "mode nat",
-            (_, false) if service.chosen.algorithm => "algorithm round-robin",
+        .filter(|(_, service)| applied_desired.is_advertised_by_bgp(service));
+    advertised.filter_map(|(name, service)| {
+        let choice = match (service.remote_mode, service.algorithm.is_hash_based()) {
+            (Mode::Nat, _) if service.explicit.mode => "mode nat",
+            (_, false) if service.explicit.algorithm => "algorithm round-robin",
             _ => return None,
         };
         Some(format!(
@@ -309,73 +351,78 @@ fn told(desired: &Desired) -> impl Iterator<Item = String> {
     })
 }
 
-/// The addresses of backends that packets reach by `nat`.
-fn elsewhere(image: &MapImage) -> BTreeSet<IpAddr> {
+/// Returns the IP addresses of the backends that are reached in NAT mode.
+fn nat_backend_addresses(image: &MapImage) -> BTreeSet<IpAddr> {
     let backends = image.backends.values();
     let nat = backends.filter(|backend| backend.mode() == Mode::Nat);
     nat.map(|backend| backend.addr.to_ip()).collect()
 }
 
 /// Warns of backends that no attached interface leads to.
-fn routes(
+fn check_backend_routes(
     options: &Options,
     image: &MapImage,
-    desired: &Desired,
-    snapshot: &Snapshot,
-    (links, remote): (&Links, &BackendRoutes),
+    applied_desired: &DesiredState,
+    snapshot: &NetworkSnapshot,
+    (links, backend_routes): (&Links, &BackendRoutes),
     warnings: &mut BTreeSet<String>,
 ) {
-    // Both are built only if there is something to warn of.
-    let by_nat = LazyCell::new(|| elsewhere(image));
+    // Both collections are built lazily, because they are needed only if there is a warning.
+    let nat_backends = LazyCell::new(|| nat_backend_addresses(image));
     let nodes = LazyCell::new(|| -> BTreeMap<IpAddr, &str> {
-        let endpoints = desired.services.values().flat_map(|it| &it.endpoints);
-        let named = endpoints.filter_map(|(addr, it)| Some((addr.ip(), it.node.as_deref()?)));
+        let endpoints = applied_desired
+            .services
+            .values()
+            .flat_map(|service| &service.endpoints);
+        let named =
+            endpoints.filter_map(|(addr, endpoint)| Some((addr.ip(), endpoint.node.as_deref()?)));
         named.collect()
     });
-    // An interface that is selected but not attached has its own failure in the status.
-    let selected: BTreeSet<u32> = links.selected().collect();
-    for group in remote
+    // Use the selected interfaces: one that failed to attach is already reported as a reconcile
+    // failure.
+    let selected: BTreeSet<u32> = links.selected_interfaces().collect();
+    for group in backend_routes
         .groups
         .iter()
-        .filter(|group| group.is_cut_off(&selected))
+        .filter(|group| group.is_unreachable(&selected))
     {
         let link = group
             .route
-            .egress
+            .egress_ifindex
             .and_then(|index| snapshot.links.get(&index));
-        let is_here = is_local_endpoint(&group.route, &selected)
+        let is_routed_locally = is_local_endpoint(&group.route, &selected)
             && link.is_some_and(|link| !snapshot.leads_off_host(link, false));
-        // One warning for each cause: there may be thousands of backends behind one interface.
+        // Emit one warning per cause, because thousands of backends may be behind one interface.
         let mut by_node: BTreeMap<Option<&str>, (IpAddr, usize)> = BTreeMap::new();
-        for addr in group.addresses.intersection(&by_nat) {
-            let node = nodes.get(addr).copied().filter(|_| is_here);
+        for addr in group.backend_addresses.intersection(&nat_backends) {
+            let node = nodes.get(addr).copied().filter(|_| is_routed_locally);
             by_node.entry(node).or_insert((*addr, 0)).1 += 1;
         }
         for (node, (addr, count)) in by_node {
-            let (are, their) = match count {
+            let (subject_and_verb, possessive) = match count {
                 1 => (format!("{addr} is"), "its"),
                 _ => (format!("{addr} and {} more are", count - 1), "their"),
             };
             warnings.extend(match (link, node) {
                 (Some(Link { name, .. }), Some(node)) => Some(format!(
-                    "endpoint {are} on this host according to the route ({name}), but on node {node} \
+                    "endpoint {subject_and_verb} on this host according to the route ({name}), but on node {node} \
                      according to the source, and this node is {}; start the agent with --node-name \
                      {node}",
-                    options.node
+                    options.node_name
                 )),
                 (Some(Link { name, .. }), None) if link.is_some_and(Link::is_host_only) => {
                     Some(format!(
-                        "backend {are} routed to {name}, which leads nowhere; correct {their} route"
+                        "backend {subject_and_verb} routed to {name}, which leads nowhere; correct {possessive} route"
                     ))
                 }
                 (Some(Link { name, .. }), None) => Some(format!(
-                    "backend {are} reached through {name}, which Naru is not attached to, so {their} \
+                    "backend {subject_and_verb} reached through {name}, which Naru is not attached to, so {possessive} \
                      replies would be lost; add {}",
-                    interfaces::arguments_to_add(&options.interfaces, name)
+                    interfaces::arguments_to_add_interface(&options.interfaces, name)
                 )),
-                (None, _) if remote.uncertain => None,
+                (None, _) if backend_routes.has_forwarding_rules => None,
                 (None, _) => Some(format!(
-                    "backend {are} unreachable, because this host has no route there; add a route, or \
+                    "backend {subject_and_verb} unreachable, because this host has no route there; add a route, or \
                      start the pod network on this node"
                 )),
             });
@@ -383,23 +430,26 @@ fn routes(
     }
 }
 
-/// Settings of the kernel as they were read, by their paths.
+/// The sysctl values that were read, by path under `/proc/sys`, stored in order to detect later
+/// changes.
 #[derive(Debug, Default)]
-struct Settings(BTreeMap<String, Option<String>>);
+struct SysctlSnapshot(BTreeMap<String, Option<String>>);
 
-impl Settings {
-    fn read(&mut self, path: String) -> Option<String> {
-        let value = sysctl(&path);
+impl SysctlSnapshot {
+    fn read_and_record(&mut self, path: String) -> Option<String> {
+        let value = read_sysctl(&path);
         self.0.insert(path, value.clone());
         value
     }
 
-    fn have_changed(&self) -> bool {
-        self.0.iter().any(|(path, value)| sysctl(path) != *value)
+    fn has_any_changed(&self) -> bool {
+        self.0
+            .iter()
+            .any(|(path, value)| read_sysctl(path) != *value)
     }
 }
 
-fn sysctl(path: &str) -> Option<String> {
+fn read_sysctl(path: &str) -> Option<String> {
     fs::read_to_string(path)
         .ok()
         .map(|value| value.trim().to_owned())

@@ -1,4 +1,5 @@
-//! The other nodes: who is there, what they say, and who of all gives addresses out.
+//! Tracks the other Naru nodes by gossip: which are alive, the state that they publish, and which
+//! node allocates pool addresses.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,249 +8,286 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lb_model::{Condition, Desired, Endpoint};
-use lb_node::{datapath::Lease, net::Mac};
+use lb_model::{DesiredState, Endpoint, EndpointCondition};
+use lb_node::{datapath::ArpDeadline, net::Mac};
 use lb_source::Source;
 
 use crate::{
-    agent::{Options, persist::Memory, source::Wanted},
-    election::Standing,
-    ipam::{Authority, Heard, Ledger, Told},
-    membership::{self, Feature, Features, LEASE, Member, Membership, View, Words},
+    agent::{Options, persist::PersistedState, source::SourceState},
+    election::MemberElectionState,
+    ipam::{Allocator, GossipedAllocations, Ledger, PeerAllocations},
+    membership::{
+        self, ANNOUNCE_LEASE, Feature, Features, Member, MemberState, Membership, MembershipView,
+    },
 };
 
-/// How long a node waits for others that its source knows before it gives addresses out
-/// alone: longer than a switch takes to let a port through.
-const LONELY: Duration = Duration::from_secs(60);
+/// Time that a node waits for the other nodes listed in its source before it allocates addresses
+/// alone. It exceeds the time that a switch takes to start forwarding on a port.
+const ALLOCATE_ALONE_DELAY: Duration = Duration::from_secs(60);
 
-/// How long after this agent's start the other pods of a new DaemonSet are still expected.
-const ROLLOUT: Duration = Duration::from_secs(120);
+/// Time after this agent's start during which the other pods of a new DaemonSet are still expected
+/// to appear.
+const DAEMONSET_ROLLOUT_PERIOD: Duration = Duration::from_secs(120);
 
-/// How nodes that share virtual IPs find and trust each other.
+/// Gossip settings, by which the nodes that share virtual IPs find and authenticate each other.
 #[derive(Clone, Debug)]
-pub struct Gossip {
-    /// The file with the key that all share.
-    pub key: PathBuf,
-    /// Where this node listens; none: its InternalIP, or else an address of the first attached
-    /// interface by name that has any.
+pub struct GossipOptions {
+    /// Path of the file with the shared key that authenticates gossip messages.
+    pub key_file: PathBuf,
+    /// The local address for gossip. Defaults to the node's InternalIP, or else to an address of
+    /// the first uplink that has one.
     pub address: Option<IpAddr>,
-    /// The port, of this node and of those that the source knows.
+    /// The UDP port for gossip, both on this node and on the nodes listed in the source.
     pub port: u16,
-    /// Where others are found, beside the nodes that the source knows.
-    pub join: Vec<SocketAddr>,
+    /// Seed addresses to contact in addition to the nodes listed in the source.
+    pub seed_addresses: Vec<SocketAddr>,
 }
 
-/// The difference between the known peers and the persisted ones.
+/// The kind of difference between the currently known peers and those in the state file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PeerChange {
     None,
     /// A gossip address has changed, or a peer was forgotten.
-    Addresses,
-    /// A peer is new or has other features, which changes how packets reach it.
-    Forwarding,
+    AddressesOnly,
+    /// A peer is new or has changed its features, which affects how packets are forwarded to it.
+    AffectsForwarding,
 }
 
-/// What is known of the others.
-pub(crate) struct Cluster {
-    /// This node.
-    name: String,
-    /// None for a node that is alone on purpose.
-    gossip: Option<Gossip>,
-    /// Whether the source says who has which address.
-    gives: bool,
-    pub(crate) started: Instant,
-    /// None before this node has joined, and for one that is alone.
+/// The agent's knowledge of the other Naru nodes, gathered by gossip.
+pub(crate) struct GossipState {
+    /// The name of this node.
+    node_name: String,
+    /// The gossip settings. `None` if this node runs standalone.
+    options: Option<GossipOptions>,
+    /// Whether the source provides the address assignments, as a Kubernetes cluster does in Service
+    /// status.
+    source_assigns_addresses: bool,
+    pub(crate) agent_started_at: Instant,
+    /// Handle to the gossip thread. `None` before this node has joined, and on a standalone node.
     pub(crate) membership: Option<Membership>,
-    /// As of the last change.
-    pub(crate) view: View,
-    /// Where others were met by gossip, by name, also before this agent began.
-    pub(crate) met: BTreeMap<String, SocketAddr>,
-    /// The features that each of them announced last. A node's kernel program keeps forwarding
-    /// while its agent is down, so an entry outlives the membership.
-    features: BTreeMap<String, Features>,
-    /// Those that are no members and answer neither ARP nor neighbour discovery: they left and were
-    /// switched off, or were dead before this agent began.
-    silent: BTreeSet<String>,
-    /// What the others say of addresses that were given.
-    heard: Heard,
-    /// This node is about to stop.
-    pub(crate) leaving: bool,
+    /// The membership view as of the last change that the agent has processed.
+    pub(crate) view: MembershipView,
+    /// The gossip address of each peer seen so far, by node name, including peers loaded from the
+    /// state file.
+    pub(crate) known_peers: BTreeMap<String, SocketAddr>,
+    /// The features that each peer last advertised. A node's BPF program keeps forwarding while its
+    /// agent is down, so an entry outlives the peer's membership.
+    peer_features: BTreeMap<String, Features>,
+    /// Peers that are not gossip members and answer neither ARP nor NDP. They left and were powered
+    /// off, or were already down when this agent started.
+    unresponsive_nodes: BTreeSet<String>,
+    /// The address allocations that the other members have published.
+    gossiped_allocations: PeerAllocations,
+    /// Whether this agent is shutting down.
+    pub(crate) is_leaving: bool,
 }
 
-impl Cluster {
-    /// Knows those that an earlier agent has met.
-    pub(crate) fn new(options: &Options, memory: &Memory) -> Self {
-        // Release dfde454 writes only `tunnels`.
-        let implied = memory.tunnels.iter().cloned();
+impl GossipState {
+    /// Creates the state with the peers that the previous agent saved. Does not start gossip.
+    pub(crate) fn new(options: &Options, persisted: &PersistedState) -> Self {
+        // State files of release dfde454 have no `features`, only the list of peers that accept
+        // GUE.
+        let implied = persisted.gue_peers.iter().cloned();
         let implied = implied.map(|name| (name, Features::implied_by_tunnels()));
         Self {
-            name: options.node.clone(),
-            gossip: options.gossip.clone(),
-            gives: matches!(options.source, Source::Cluster(_)),
-            started: Instant::now(),
+            node_name: options.node_name.clone(),
+            options: options.gossip.clone(),
+            source_assigns_addresses: matches!(options.source, Source::Cluster(_)),
+            agent_started_at: Instant::now(),
             membership: None,
-            view: View::default(),
-            met: memory.peers.clone(),
-            features: implied.chain(memory.features.clone()).collect(),
-            silent: BTreeSet::new(),
-            heard: Heard::default(),
-            leaving: false,
+            view: MembershipView::default(),
+            known_peers: persisted.known_peers.clone(),
+            peer_features: implied.chain(persisted.peer_features.clone()).collect(),
+            unresponsive_nodes: BTreeSet::new(),
+            gossiped_allocations: PeerAllocations::default(),
+            is_leaving: false,
         }
     }
 
-    /// Joins the others, where there are any. Before that, and for a moment after,
-    /// nothing is announced.
-    pub(crate) fn join(
+    /// Starts the gossip thread, which from then on renews `arp_deadline`. The node announces
+    /// nothing until the membership has converged.
+    pub(crate) fn start_gossip(
         &mut self,
         options: membership::Options,
-        lease: Lease,
+        arp_deadline: ArpDeadline,
     ) -> anyhow::Result<()> {
         let address = options.address;
-        let mut broken = false;
+        let mut last_renewal_failed = false;
         let renew = move || {
-            let renewed = lease.renew(LEASE);
+            let renewed = arp_deadline.renew(ANNOUNCE_LEASE);
             if let Err(error) = &renewed
-                && !broken
+                && !last_renewal_failed
             {
                 tracing::error!("{error}; this node does not answer for its addresses");
             }
-            broken = renewed.is_err();
+            last_renewal_failed = renewed.is_err();
         };
         self.membership = Some(Membership::start(options, renew)?);
         tracing::info!("gossip on {}, port {}", address.ip(), address.port());
         Ok(())
     }
 
-    /// Whether gossip has ended by itself.
-    pub(crate) fn has_lost_gossip(&self) -> bool {
+    /// Returns whether the gossip thread has terminated unexpectedly.
+    pub(crate) fn has_gossip_thread_died(&self) -> bool {
         let membership = self.membership.as_ref();
-        membership.is_some_and(|it| !it.is_running())
+        membership.is_some_and(|membership| !membership.is_running())
     }
 
-    /// Tells gossip where the others may be.
-    pub(crate) fn seek(&self, wanted: &Wanted) {
-        let (Some(membership), Some(gossip)) = (&self.membership, &self.gossip) else {
+    /// Sets the addresses that gossip contacts: the nodes in the source, the previously known peers
+    /// and the configured seeds.
+    pub(crate) fn update_seeds(&self, source_state: &SourceState) {
+        let (Some(membership), Some(options)) = (&self.membership, &self.options) else {
             return;
         };
-        let others = wanted.nodes().filter(|(name, _)| !self.is_me(name));
-        let known = others
+        let other_nodes = source_state
+            .nodes()
+            .filter(|(name, _)| !self.is_this_node(name));
+        let from_source = other_nodes
             .flat_map(|(_, node)| &node.addresses)
-            .map(|&ip| SocketAddr::new(ip, gossip.port));
-        let met = self.met.values().chain(&gossip.join).copied();
-        membership.seek(known.chain(met).collect());
+            .map(|&ip| SocketAddr::new(ip, options.port));
+        let known_and_configured = self
+            .known_peers
+            .values()
+            .chain(&options.seed_addresses)
+            .copied();
+        membership.set_seeds(from_source.chain(known_and_configured).collect());
     }
 
-    /// Whether this node is alone on purpose.
-    pub(crate) const fn is_alone(&self) -> bool {
-        self.gossip.is_none()
+    /// Returns whether this node is configured to run without gossip.
+    pub(crate) const fn is_standalone(&self) -> bool {
+        self.options.is_none()
     }
 
-    /// Whether that is this node.
-    pub(crate) fn is_me(&self, name: &str) -> bool {
-        self.name == name
+    /// Returns whether `name` is the name of this node.
+    pub(crate) fn is_this_node(&self, name: &str) -> bool {
+        self.node_name == name
     }
 
-    /// The other members, by name.
-    pub(crate) fn others(&self) -> impl Iterator<Item = (&String, &Member)> {
-        self.others_in(&self.view)
+    /// Returns the live gossip members other than this node, ordered by name.
+    pub(crate) fn other_members(&self) -> impl Iterator<Item = (&String, &Member)> {
+        self.other_members_in(&self.view)
     }
 
-    /// The other members that are there for longer than those who have just begun.
-    pub(crate) fn elders(&self) -> impl Iterator<Item = &String> {
-        let others = self.others();
-        let stays = |it: &Member| !it.words.standing.starting && !it.words.standing.leaving;
+    /// Returns the names of the other members that are neither starting nor leaving.
+    pub(crate) fn established_peers(&self) -> impl Iterator<Item = &String> {
+        let others = self.other_members();
+        let is_established =
+            |member: &Member| !member.state.election.starting && !member.state.election.leaving;
         others
-            .filter(move |(_, it)| stays(it))
+            .filter(move |(_, member)| is_established(member))
             .map(|(name, _)| name)
     }
 
-    /// Whether this node comes first of those that stay: by `rank`, then by name.
-    pub(crate) fn is_first_by<K: Ord>(&self, rank: impl Fn(&Words) -> K) -> bool {
-        let members = self.view.members.iter().map(|(name, it)| (name, &it.words));
-        let staying = members.filter(|(name, it)| match self.is_me(name) {
-            // A node without company tells gossip that it is starting.
-            true => !self.leaving,
-            false => !it.standing.starting && !it.standing.leaving,
+    /// Returns whether this node sorts first among the established members, by `rank` and then by
+    /// name. Used to pick one node for a task. Always true on a standalone node, and false until
+    /// gossip has converged.
+    pub(crate) fn is_first_member_by<K: Ord>(&self, rank: impl Fn(&MemberState) -> K) -> bool {
+        let members = self
+            .view
+            .members
+            .iter()
+            .map(|(name, member)| (name, &member.state));
+        let established = members.filter(|(name, member_state)| match self.is_this_node(name) {
+            // An isolated node gossips that it is starting, so use the local flag for this node.
+            true => !self.is_leaving,
+            false => !member_state.election.starting && !member_state.election.leaving,
         });
-        let first = staying.min_by_key(|(_, it)| rank(it));
-        self.is_alone() || self.view.settled && first.is_some_and(|(name, _)| self.is_me(name))
+        let first = established.min_by_key(|(_, member_state)| rank(member_state));
+        self.is_standalone()
+            || self.view.converged && first.is_some_and(|(name, _)| self.is_this_node(name))
     }
 
-    fn others_in<'a>(&self, view: &'a View) -> impl Iterator<Item = (&'a String, &'a Member)> {
+    fn other_members_in<'a>(
+        &self,
+        view: &'a MembershipView,
+    ) -> impl Iterator<Item = (&'a String, &'a Member)> {
         let members = view.members.iter();
-        members.filter(|(name, _)| !self.is_me(name))
+        members.filter(|(name, _)| !self.is_this_node(name))
     }
 
-    /// The other nodes by their own addresses, as the source or gossip knows them.
-    pub(crate) fn addresses(&self, wanted: &Wanted) -> BTreeMap<IpAddr, String> {
-        let known = wanted.nodes();
-        let known = known.flat_map(|(name, it)| it.addresses.iter().map(move |ip| (*ip, name)));
-        let met = self.met.iter().map(|(name, it)| (it.ip(), name));
-        let others = known.chain(met).filter(|(_, name)| !self.is_me(name));
+    /// Maps the IP addresses of the other nodes, as known from the source or from gossip, to node
+    /// names.
+    pub(crate) fn other_nodes_by_address(
+        &self,
+        source_state: &SourceState,
+    ) -> BTreeMap<IpAddr, String> {
+        let from_source = source_state.nodes();
+        let from_source =
+            from_source.flat_map(|(name, node)| node.addresses.iter().map(move |ip| (*ip, name)));
+        let from_gossip = self
+            .known_peers
+            .iter()
+            .map(|(name, address)| (address.ip(), name));
+        let others = from_source
+            .chain(from_gossip)
+            .filter(|(_, name)| !self.is_this_node(name));
         others.map(|(ip, name)| (ip, name.clone())).collect()
     }
 
     /// Finds the other member that has an interface with this MAC address.
     pub(crate) fn member_with_mac(&self, mac: Mac) -> Option<(&String, &Member)> {
-        let mut others = self.others();
-        others.find(|(_, member)| member.words.macs.contains(&mac))
+        let mut others = self.other_members();
+        others.find(|(_, member)| member.state.macs.contains(&mac))
     }
 
-    /// Checks whether a Kubernetes node may have an agent that has yet to start, and to gossip the
-    /// node's MAC addresses.
-    pub(crate) fn awaits_agents(&self, wanted: &Wanted) -> bool {
+    /// Returns whether a Kubernetes node may have an agent that has not yet started and gossiped
+    /// its MAC addresses. True only during the rollout period after this agent's start.
+    pub(crate) fn expects_more_agents(&self, source_state: &SourceState) -> bool {
         let has_macs = |name: &String| {
             let member = self.view.members.get(name);
-            self.is_me(name) || member.is_some_and(|member| !member.words.macs.is_empty())
+            self.is_this_node(name) || member.is_some_and(|member| !member.state.macs.is_empty())
         };
-        self.gives
-            && self.started.elapsed() < ROLLOUT
-            && !wanted.nodes().all(|(name, _)| has_macs(name))
+        self.source_assigns_addresses
+            && self.agent_started_at.elapsed() < DAEMONSET_ROLLOUT_PERIOD
+            && !source_state.nodes().all(|(name, _)| has_macs(name))
     }
 
-    /// Whether a node runs Naru, as far as this one can know.
-    pub(crate) fn has_met(&self, node: &str) -> bool {
-        self.is_alone() || self.met.contains_key(node)
+    /// Returns whether `node` has been seen in gossip, and is therefore known to run Naru. A
+    /// standalone node assumes that every node does.
+    pub(crate) fn is_known_peer(&self, node: &str) -> bool {
+        self.is_standalone() || self.known_peers.contains_key(node)
     }
 
-    /// Whether all that are there had the time to be met.
-    pub(crate) fn is_settled(&self) -> bool {
-        self.is_alone() || self.view.settled
+    /// Returns whether gossip has run long enough to discover all live members. Always true on a
+    /// standalone node.
+    pub(crate) fn is_converged(&self) -> bool {
+        self.is_standalone() || self.view.converged
     }
 
-    /// Has this node listen for others before it announces anything: it was cut off, and
-    /// they may have gone on without it.
-    pub(crate) fn listen_again(&mut self) {
+    /// Restarts the listening period, during which this node announces nothing. Called after
+    /// isolation, because other nodes may have taken over its VIPs in the meantime.
+    pub(crate) fn restart_listening_period(&mut self) {
         if let Some(membership) = &self.membership {
             tracing::info!("listening for other nodes before answering for addresses");
-            membership.listen();
+            membership.start_listening_period();
             self.view = membership.view();
         }
     }
 
-    /// Takes over who is there, and tells of it. Gives who was there before, and whether this node
-    /// had nobody and has somebody again.
-    pub(crate) fn follow(&mut self) -> Option<(View, bool)> {
+    /// Fetches the current membership view and logs the changes. Returns the previous view, and
+    /// whether this node was isolated and now has a peer again. Returns `None` if gossip is not
+    /// running.
+    pub(crate) fn refresh_view(&mut self) -> Option<(MembershipView, bool)> {
         let view = self.membership.as_ref()?.view();
-        let before = std::mem::replace(&mut self.view, view);
-        // Whoever is heard first need not be the one that has the addresses, and what it says now
-        // may not have come yet.
-        let there = |(_, it): (&String, &Member)| !it.words.standing.starting;
-        let reunited = before.is_deserted() && self.others().any(there);
-        if reunited {
-            self.listen_again();
+        let previous_view = std::mem::replace(&mut self.view, view);
+        // After isolation, listen before announcing: the first peer to reappear may not be the
+        // VIPs' owner, and its current state may not have arrived yet.
+        let has_started = |(_, member): (&String, &Member)| !member.state.election.starting;
+        let isolation_ended = previous_view.is_isolated() && self.other_members().any(has_started);
+        if isolation_ended {
+            self.restart_listening_period();
         }
-        self.tell_of(&before);
-        Some((before, reunited))
+        self.log_membership_changes(&previous_view);
+        Some((previous_view, isolation_ended))
     }
 
-    fn tell_of(&self, before: &View) {
-        for (name, _) in self.others() {
-            if !before.members.contains_key(name) {
+    fn log_membership_changes(&self, previous_view: &MembershipView) {
+        for (name, _) in self.other_members() {
+            if !previous_view.members.contains_key(name) {
                 tracing::info!("node {name} has joined");
             }
         }
-        for name in before.members.keys() {
+        for name in previous_view.members.keys() {
             if self.view.lost.contains(name) {
                 tracing::warn!("node {name} has disappeared: its backends take no new flows");
             } else if !self.view.members.contains_key(name) {
@@ -258,175 +296,222 @@ impl Cluster {
         }
     }
 
-    /// Notes where others were met: an agent whose source is invalid finds them by it, and one that
-    /// starts anew hands packets over to them at once.
-    pub(crate) fn meet(&mut self, wanted: &Wanted) {
-        let others = self.others();
-        let others: Vec<_> = others
-            .map(|(name, it)| (name.clone(), it.address))
+    /// Records the addresses and features of the current members, and drops peers that are neither
+    /// members nor in the source. A restarted agent uses these records to find its peers despite an
+    /// invalid source, and to forward to them by DSR immediately.
+    pub(crate) fn update_known_peers(&mut self, source_state: &SourceState) {
+        let others = self.other_members();
+        let addresses: Vec<_> = others
+            .map(|(name, member)| (name.clone(), member.address))
             .collect();
-        self.met.extend(others);
-        let others: Vec<_> = self
-            .others()
-            // One that starts may not have said it yet.
-            .filter(|(_, peer)| !peer.words.features.is_empty() || !peer.words.standing.starting)
-            .map(|(name, peer)| (name.clone(), peer.words.features.clone()))
+        self.known_peers.extend(addresses);
+        let features: Vec<_> = self
+            .other_members()
+            // A starting member may not have published its features yet.
+            .filter(|(_, peer)| !peer.state.features.is_empty() || !peer.state.election.starting)
+            .map(|(name, peer)| (name.clone(), peer.state.features.clone()))
             .collect();
-        self.features.extend(others);
-        if let Some(wanted) = wanted.desired.as_ref().filter(|it| !it.nodes.is_empty()) {
+        self.peer_features.extend(features);
+        if let Some(desired_with_network_facts) = source_state
+            .desired_with_network_facts
+            .as_ref()
+            .filter(|desired| !desired.nodes.is_empty())
+        {
             let members = &self.view.members;
-            let there =
-                |name: &String| wanted.nodes.contains_key(name) || members.contains_key(name);
-            self.met.retain(|name, _| there(name));
+            let still_exists = |name: &String| {
+                desired_with_network_facts.nodes.contains_key(name) || members.contains_key(name)
+            };
+            self.known_peers.retain(|name, _| still_exists(name));
         }
-        self.features.retain(|name, _| self.met.contains_key(name));
+        self.peer_features
+            .retain(|name, _| self.known_peers.contains_key(name));
     }
 
-    /// Checks whether a peer has announced `feature`.
-    pub(crate) fn supports(&self, node: &str, feature: Feature) -> bool {
-        let features = self.features.get(node);
+    /// Returns whether the peer `node` has advertised support for `feature`.
+    pub(crate) fn peer_supports(&self, node: &str, feature: Feature) -> bool {
+        let features = self.peer_features.get(node);
         features.is_some_and(|features| features.contains(feature))
     }
 
-    /// Copies the known peers and their features into the persisted state.
-    pub(crate) fn store_peers(&self, memory: &mut Memory) -> PeerChange {
-        let is_known = |name| memory.peers.contains_key(name);
-        let change = if self.features != memory.features || !self.met.keys().all(is_known) {
-            PeerChange::Forwarding
-        } else if self.met != memory.peers {
-            PeerChange::Addresses
+    /// Copies the known peers and their features into the persisted state, and returns the kind of
+    /// change. Does not write the file.
+    pub(crate) fn store_peers(&self, persisted: &mut PersistedState) -> PeerChange {
+        let is_known = |name| persisted.known_peers.contains_key(name);
+        let change = if self.peer_features != persisted.peer_features
+            || !self.known_peers.keys().all(is_known)
+        {
+            PeerChange::AffectsForwarding
+        } else if self.known_peers != persisted.known_peers {
+            PeerChange::AddressesOnly
         } else {
             return PeerChange::None;
         };
-        memory.peers.clone_from(&self.met);
-        memory.features.clone_from(&self.features);
-        let tunnels = self.met.keys().cloned();
-        let tunnels = tunnels.filter(|name| self.supports(name, Feature::Gue));
-        memory.tunnels = tunnels.collect();
+        persisted.known_peers.clone_from(&self.known_peers);
+        persisted.peer_features.clone_from(&self.peer_features);
+        let tunnels = self.known_peers.keys().cloned();
+        let tunnels = tunnels.filter(|name| self.peer_supports(name, Feature::Gue));
+        persisted.gue_peers = tunnels.collect();
         change
     }
 
-    /// Those that do not answer any more. True where these are others than before.
-    pub(crate) fn fall_silent(&mut self, silent: BTreeSet<String>) -> bool {
-        for name in silent.difference(&self.silent) {
+    /// Replaces the set of nodes that answer neither ARP nor NDP, and logs the new entries. Returns
+    /// whether the set changed.
+    pub(crate) fn set_unresponsive_nodes(&mut self, unresponsive: BTreeSet<String>) -> bool {
+        for name in unresponsive.difference(&self.unresponsive_nodes) {
             tracing::warn!("node {name} does not answer: its backends take no new flows");
         }
-        std::mem::replace(&mut self.silent, silent) != self.silent
+        std::mem::replace(&mut self.unresponsive_nodes, unresponsive) != self.unresponsive_nodes
     }
 
-    /// Whether a node is gone, as far as gossip or ARP tells.
-    pub(crate) fn is_lost(&self, node: &str) -> bool {
-        self.view.lost.contains(node) || self.silent.contains(node)
+    /// Returns whether a node is considered down: gossip has declared it dead, or it answers
+    /// neither ARP nor NDP.
+    pub(crate) fn is_node_down(&self, node: &str) -> bool {
+        self.view.lost.contains(node) || self.unresponsive_nodes.contains(node)
     }
 
-    /// Takes endpoints on nodes that are lost out of what is wanted.
-    pub(crate) fn without_lost(&self, desired: &mut Desired) {
-        if self.view.lost.is_empty() && self.silent.is_empty() {
+    /// Marks the endpoints on nodes that are down as unhealthy, so that they get no new flows.
+    pub(crate) fn exclude_endpoints_on_down_nodes(&self, effective_desired: &mut DesiredState) {
+        if self.view.lost.is_empty() && self.unresponsive_nodes.is_empty() {
             return;
         }
-        let lost = |endpoint: &Endpoint| endpoint.node.as_ref().is_some_and(|it| self.is_lost(it));
-        desired.services.change(
-            |_, service| service.endpoints.values().any(lost),
+        let is_on_down_node = |endpoint: &Endpoint| {
+            endpoint
+                .node
+                .as_ref()
+                .is_some_and(|node| self.is_node_down(node))
+        };
+        effective_desired.services.update_where(
+            |_, service| service.endpoints.values().any(is_on_down_node),
             |_, service| {
-                for endpoint in service.endpoints.values_mut().filter(|it| lost(it)) {
-                    endpoint.condition = Condition::Unhealthy;
+                for endpoint in service
+                    .endpoints
+                    .values_mut()
+                    .filter(|endpoint| is_on_down_node(endpoint))
+                {
+                    endpoint.condition = EndpointCondition::Unhealthy;
                 }
             },
         );
     }
 
-    /// Everybody that stands for election, this node by what it announces and cannot serve.
-    pub(crate) fn members(
+    /// Returns the election state of every member, by name. This node's entry is built from the
+    /// arguments, which are newer than its gossiped state.
+    pub(crate) fn member_election_states(
         &self,
         claims: BTreeSet<IpAddr>,
-        withheld: BTreeSet<IpAddr>,
-        doubted: BTreeSet<IpAddr>,
-    ) -> BTreeMap<String, Standing> {
+        unavailable: BTreeSet<IpAddr>,
+        degraded: BTreeSet<IpAddr>,
+    ) -> BTreeMap<String, MemberElectionState> {
         let members = self.view.members.iter();
-        let mut members: BTreeMap<String, Standing> = members
-            .map(|(name, it)| (name.clone(), it.words.standing.clone()))
+        let mut members: BTreeMap<String, MemberElectionState> = members
+            .map(|(name, member)| (name.clone(), member.state.election.clone()))
             .collect();
-        let own = Standing {
-            starting: !self.is_settled(),
-            leaving: self.leaving,
-            held_down: members.get(&self.name).is_some_and(|it| it.held_down),
-            withheld,
-            doubted,
-            claims,
+        let local_status = MemberElectionState {
+            starting: !self.is_converged(),
+            leaving: self.is_leaving,
+            held_down: members
+                .get(&self.node_name)
+                .is_some_and(|status| status.held_down),
+            unavailable_vips: unavailable,
+            degraded_vips: degraded,
+            claimed_vips: claims,
         };
-        members.insert(self.name.clone(), own);
+        members.insert(self.node_name.clone(), local_status);
         members
     }
 
-    /// Who gives addresses out, as far as that `view` says: the first by name of those that stay.
-    pub(crate) fn authority<'a>(&'a self, view: &'a View, wanted: &Wanted) -> Authority<'a> {
-        if self.gives {
-            return Authority::Source;
+    /// Determines which party allocates pool addresses under `view`: the source, this standalone
+    /// node, or the first established member by name.
+    pub(crate) fn select_allocator<'a>(
+        &'a self,
+        view: &'a MembershipView,
+        source_state: &SourceState,
+    ) -> Allocator<'a> {
+        if self.source_assigns_addresses {
+            return Allocator::ServiceStatus;
         }
-        if self.is_alone() {
-            return Authority::This;
+        if self.is_standalone() {
+            return Allocator::Standalone;
         }
-        if !self.may_give(view, wanted) {
-            return Authority::Other("the other known nodes");
+        if !self.is_safe_to_allocate(view, source_state) {
+            return Allocator::OtherNode("the other known nodes");
         }
-        let stays = |name: &str, it: &Member| {
-            let standing = &it.words.standing;
-            if self.is_me(name) {
-                self.view.settled && wanted.desired.is_some() && !self.leaving
+        let is_established = |name: &str, member: &Member| {
+            let status = &member.state.election;
+            if self.is_this_node(name) {
+                self.view.converged
+                    && source_state.desired_with_network_facts.is_some()
+                    && !self.is_leaving
             } else {
-                !standing.starting && !standing.leaving
+                !status.starting && !status.leaving
             }
         };
-        match view.members.iter().find(|(name, it)| stays(name, it)) {
-            Some((name, _)) if self.is_me(name) => Authority::Among {
-                wanted: self.heard.wanted(),
-                quorum: self.has_quorum(view, wanted),
+        match view
+            .members
+            .iter()
+            .find(|(name, member)| is_established(name, member))
+        {
+            Some((name, _)) if self.is_this_node(name) => Allocator::GossipLeader {
+                configured_on_peers: self.gossiped_allocations.configured_services(),
+                has_quorum: self.has_quorum(view, source_state),
             },
-            Some((name, _)) => Authority::Other(name),
-            None => Authority::Other("the first ready node"),
+            Some((name, _)) => Allocator::OtherNode(name),
+            None => Allocator::OtherNode("the first ready node"),
         }
     }
 
-    /// Whether most of the nodes are there that this one ever met, or knows by its source.
-    fn has_quorum(&self, view: &View, wanted: &Wanted) -> bool {
-        let nodes = wanted.nodes().map(|(name, _)| name);
-        let met = self.met.keys().chain(view.members.keys());
-        let all: BTreeSet<&String> = nodes.chain(met).collect();
-        2 * view.members.len() > all.len()
+    /// Returns whether `view` contains a majority of all nodes that are known from gossip or from
+    /// the source.
+    fn has_quorum(&self, view: &MembershipView, source_state: &SourceState) -> bool {
+        let nodes = source_state.nodes().map(|(name, _)| name);
+        let seen_in_gossip = self.known_peers.keys().chain(view.members.keys());
+        let all_nodes: BTreeSet<&String> = nodes.chain(seen_in_gossip).collect();
+        2 * view.members.len() > all_nodes.len()
     }
 
-    /// Whether what this node would give out is not likely to have been given by others whom
-    /// it does not hear yet, its cable or its key being on the way.
-    fn may_give(&self, view: &View, wanted: &Wanted) -> bool {
-        let mut others = wanted.nodes().filter(|(name, _)| !self.is_me(name));
-        view.members.len() > 1 || others.next().is_none() || self.started.elapsed() >= LONELY
+    /// Returns whether this node can allocate addresses with little risk that unreachable nodes
+    /// have allocated them already. That holds if it sees a peer, expects none, or has waited long
+    /// enough for a late link or gossip key.
+    fn is_safe_to_allocate(&self, view: &MembershipView, source_state: &SourceState) -> bool {
+        let mut others = source_state
+            .nodes()
+            .filter(|(name, _)| !self.is_this_node(name));
+        view.members.len() > 1
+            || others.next().is_none()
+            || self.agent_started_at.elapsed() >= ALLOCATE_ALONE_DELAY
     }
 
-    /// Takes over what the others say of addresses, where it is not what they said `before`.
-    pub(crate) fn hear(&mut self, before: &View) -> bool {
-        let now = self.told(&self.view);
-        if now == self.told(before) {
+    /// Parses and merges the allocations gossiped by the other members if they differ from those in
+    /// `previous_view`. Returns whether they did.
+    pub(crate) fn merge_gossiped_allocations(&mut self, previous_view: &MembershipView) -> bool {
+        let current = self.allocations_by_member(&self.view);
+        if current == self.allocations_by_member(previous_view) {
             return false;
         }
-        let (heard, unread) = Heard::new(now.into_iter());
-        for error in unread {
+        let (merged, parse_errors) = PeerAllocations::new(current.into_iter());
+        for error in parse_errors {
             tracing::warn!("{error}");
         }
-        self.heard = heard;
+        self.gossiped_allocations = merged;
         true
     }
 
-    /// What the others say of addresses that were given, by their names.
-    fn told<'a>(&self, view: &'a View) -> Vec<(&'a str, &'a Told)> {
-        let told = self.others_in(view);
-        told.map(|(name, it)| (name.as_str(), &it.words.allocations))
+    /// Returns the address allocations that each other member publishes in `view`, with the
+    /// member's name.
+    fn allocations_by_member<'a>(
+        &self,
+        view: &'a MembershipView,
+    ) -> Vec<(&'a str, &'a GossipedAllocations)> {
+        let members = self.other_members_in(view);
+        members
+            .map(|(name, member)| (name.as_str(), &member.state.allocations))
             .collect()
     }
 
-    /// All that is known of addresses that were given, by this node (`own`) and the others.
-    pub(crate) fn merged_ledger(&self, own: &Ledger) -> Ledger {
-        let mut ledger = own.clone();
-        ledger.merge(self.heard.ledger());
+    /// Returns this node's allocation ledger merged with the ledgers gossiped by the other members.
+    pub(crate) fn merged_ledger(&self, local_ledger: &Ledger) -> Ledger {
+        let mut ledger = local_ledger.clone();
+        ledger.merge(self.gossiped_allocations.ledger());
         ledger
     }
 }

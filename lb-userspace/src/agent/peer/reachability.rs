@@ -1,4 +1,5 @@
-//! The nodes that packets can be handed over to, as frames or inside other packets.
+//! The other Naru nodes that packets can be forwarded to by DSR, either directly at layer 2 or
+//! encapsulated in GUE.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,218 +8,274 @@ use std::{
 };
 
 use lb_common::Mode;
-use lb_model::{Desired, Endpoint, Service, Surroundings};
+use lb_model::{DesiredState, Endpoint, NodeFacts, Service};
 use lb_node::{
     datapath::Datapath,
-    net::{Known, NetError, Network, RouteKind},
+    net::{NeighbourResolution, NetError, NetlinkClient, RouteKind},
 };
 
-use super::members::Cluster;
+use super::members::GossipState;
 use crate::{
-    agent::host::netlink_cache::{Kept, Survey},
+    agent::host::netlink_cache::{ManagedNeighbours, NetlinkCache},
     membership::Feature,
 };
 
-/// Who has not answered ARP or neighbour discovery for so long does not: as many questions as
-/// the kernel asks before it gives up.
-const SILENT: Duration = Duration::from_secs(3);
+/// Time without an ARP or NDP reply after which a peer counts as down. It covers as many
+/// solicitations as the kernel sends before it gives up.
+const NEIGHBOUR_REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Between looks at which neighbours are sent to: the kernel takes an entry for stale after half a
-/// minute or so.
-const USED: Duration = Duration::from_secs(10);
+/// Interval at which the datapath's next hops are marked as used in the kernel's neighbour table.
+/// An entry becomes stale after about 30 seconds.
+const NEIGHBOUR_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The nodes on a LAN that this one is attached to, and that run Naru.
+/// The other nodes that run Naru and can receive forwarded packets, directly on a shared link or
+/// through a GUE tunnel.
 #[derive(Default)]
-pub(crate) struct Peers {
-    /// By node name, those that need no router in between.
-    there: BTreeMap<String, Peer>,
-    /// See [`Surroundings::without_bgp_dsr`].
-    without_bgp_dsr: BTreeSet<String>,
-    /// See [`Surroundings::tunnels`].
-    pub(crate) tunnels: BTreeMap<String, BTreeMap<IpAddr, IpAddr>>,
-    /// Those whose link addresses are being asked for, and since when.
-    unanswered: BTreeMap<String, Instant>,
-    /// When the kernel was told last who is sent to.
-    used: Option<Instant>,
-    /// Why it could not be.
-    pub(crate) failure: Option<String>,
+pub(crate) struct ForwardingPeers {
+    /// The peers that are reachable without a router, by node name.
+    on_link_peers: BTreeMap<String, OnLinkPeer>,
+    /// The names of the peers that have not advertised support for DSR of VIPs that are advertised
+    /// by BGP.
+    peers_without_bgp_dsr: BTreeSet<String>,
+    /// The GUE tunnel endpoints of each peer, by node name: a map from the peer's address to the
+    /// local source address.
+    pub(crate) gue_tunnels: BTreeMap<String, BTreeMap<IpAddr, IpAddr>>,
+    /// The on-link peers that are not gossip members and whose MAC address is unconfirmed, each
+    /// with the time since which that has been so.
+    unconfirmed_since: BTreeMap<String, Instant>,
+    /// The time at which the datapath's next hops were last marked as used in the kernel's
+    /// neighbour table.
+    neighbours_refreshed_at: Option<Instant>,
+    /// The error of the last refresh of the neighbour entries, if it failed.
+    pub(crate) neighbour_refresh_error: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Peer {
+struct OnLinkPeer {
     addr: IpAddr,
-    /// Index of the interface that leads to it.
+    /// Index of the interface that leads to the peer.
     interface: u32,
 }
 
-impl Peers {
-    /// The addresses of those that need no router in between, by node name.
-    pub(crate) fn addresses(&self) -> impl Iterator<Item = (&String, IpAddr)> {
-        self.there.iter().map(|(name, it)| (name, it.addr))
+impl ForwardingPeers {
+    /// Returns the name and IP address of each peer that is reachable without a router.
+    pub(crate) fn on_link_addresses(&self) -> impl Iterator<Item = (&String, IpAddr)> {
+        self.on_link_peers
+            .iter()
+            .map(|(name, peer)| (name, peer.addr))
     }
 
-    /// Writes into `surroundings` how each peer is reached, and which features it lacks.
-    pub(crate) fn describe(&self, surroundings: &mut Surroundings) {
-        let peers = self.addresses().map(|(name, addr)| (name.clone(), addr));
-        surroundings.peers = peers.collect();
-        surroundings.tunnels.clone_from(&self.tunnels);
-        surroundings
-            .without_bgp_dsr
-            .clone_from(&self.without_bgp_dsr);
+    /// Stores in `node_facts` how each peer is reached, and which features it does not support.
+    pub(crate) fn add_to_node_facts(&self, node_facts: &mut NodeFacts) {
+        let peers = self
+            .on_link_addresses()
+            .map(|(name, addr)| (name.clone(), addr));
+        node_facts.on_link_peers = peers.collect();
+        node_facts.tunnel_peers.clone_from(&self.gue_tunnels);
+        node_facts
+            .peers_without_bgp_dsr
+            .clone_from(&self.peers_without_bgp_dsr);
     }
 
-    /// Returns the mode that `service` asks for towards an endpoint on another node, given that
-    /// node's features.
-    pub(crate) fn remote_mode(&self, service: &Service, endpoint: &Endpoint) -> Mode {
-        let lacks_feature = |node| self.without_bgp_dsr.contains(node);
-        match !service.chosen.mode && endpoint.node.as_ref().is_some_and(lacks_feature) {
+    /// Returns the forwarding mode for an endpoint of `service` on another node. Falls back to NAT
+    /// if the mode was not chosen explicitly and that node does not support DSR for BGP.
+    pub(crate) fn mode_for_remote_endpoint(&self, service: &Service, endpoint: &Endpoint) -> Mode {
+        let lacks_feature = |node| self.peers_without_bgp_dsr.contains(node);
+        match !service.explicit.mode && endpoint.node.as_ref().is_some_and(lacks_feature) {
             true => Mode::Nat,
-            false => service.elsewhere,
+            false => service.remote_mode,
         }
     }
 
-    /// Whether packets to some node travel inside others.
-    pub(crate) fn has_far(&self) -> bool {
-        self.tunnels.keys().any(|it| !self.there.contains_key(it))
+    /// Returns whether any peer is behind a router, so that packets to it need GUE encapsulation.
+    pub(crate) fn has_tunneled_peers(&self) -> bool {
+        self.gue_tunnels
+            .keys()
+            .any(|name| !self.on_link_peers.contains_key(name))
     }
 
-    /// Where a node takes connections of an address back that began there.
-    pub(crate) fn address_for(&self, node: &str, vip: IpAddr) -> Option<IpAddr> {
-        let near = self.there.get(node).map(|it| it.addr);
-        let far = || {
-            let mut addresses = self.tunnels.get(node)?.keys();
-            addresses.find(|it| it.is_ipv4() == vip.is_ipv4())
+    /// Returns the address of `node` to which connections for `vip` are forwarded: its on-link
+    /// address, or else its tunnel address in the VIP's family.
+    pub(crate) fn forwarding_address(&self, node: &str, vip: IpAddr) -> Option<IpAddr> {
+        let on_link = self.on_link_peers.get(node).map(|peer| peer.addr);
+        let tunneled = || {
+            let mut addresses = self.gue_tunnels.get(node)?.keys();
+            addresses.find(|address| address.is_ipv4() == vip.is_ipv4())
         };
-        near.or_else(|| far().copied())
+        on_link.or_else(|| tunneled().copied())
     }
 
-    /// Finds those that packets may be handed over to: nodes that run Naru. Others would not know what to
-    /// do with them.
-    pub(crate) async fn find(
+    /// Determines which nodes can receive forwarded packets, and whether on-link or by GUE. Only
+    /// nodes that run Naru qualify, because other nodes could not process such packets.
+    pub(crate) async fn discover_peers(
         &mut self,
-        wanted: Option<&Desired>,
-        cluster: &Cluster,
-        (attached, own): (&BTreeSet<u32>, &BTreeSet<IpAddr>),
-        survey: &mut Survey,
-        network: &Network,
+        desired_with_network_facts: Option<&DesiredState>,
+        gossip: &GossipState,
+        (attached, host_addresses): (&BTreeSet<u32>, &BTreeSet<IpAddr>),
+        netlink_cache: &mut NetlinkCache,
+        network: &NetlinkClient,
     ) -> Result<(), NetError> {
-        let mut there = BTreeMap::new();
+        let mut on_link_peers = BTreeMap::new();
         let mut tunnels = BTreeMap::new();
         let mut without_bgp_dsr = BTreeSet::new();
-        let known = wanted.into_iter().flat_map(|it| &it.nodes);
-        let known = known.filter(|(name, _)| cluster.is_me(name));
-        let known = known.flat_map(|(_, node)| &node.addresses);
-        let known: Vec<IpAddr> = known.filter(|it| own.contains(it)).copied().collect();
-        let wanted = wanted.filter(|it| {
-            let mut services = it.services.values();
-            !cluster.is_alone() || services.any(|service| service.elsewhere == Mode::Dsr)
+        let nodes = desired_with_network_facts
+            .into_iter()
+            .flat_map(|peer| &peer.nodes);
+        let this_node = nodes.filter(|(name, _)| gossip.is_this_node(name));
+        let node_addresses = this_node.flat_map(|(_, node)| &node.addresses);
+        let local_addresses: Vec<IpAddr> = node_addresses
+            .filter(|address| host_addresses.contains(address))
+            .copied()
+            .collect();
+        let desired_with_network_facts = desired_with_network_facts.filter(|desired| {
+            let mut services = desired.services.values();
+            !gossip.is_standalone() || services.any(|service| service.remote_mode == Mode::Dsr)
         });
-        let others = wanted.into_iter().flat_map(|it| &it.nodes);
-        let others = others.filter(|(name, _)| !cluster.is_me(name) && cluster.has_met(name));
-        for (name, node) in others {
-            // Without gossip nothing is announced, and the operator keeps the versions equal.
-            if !cluster.is_alone() && !cluster.supports(name, Feature::BgpDsr) {
+        let other_nodes = desired_with_network_facts
+            .into_iter()
+            .flat_map(|desired| &desired.nodes);
+        let other_nodes = other_nodes
+            .filter(|(name, _)| !gossip.is_this_node(name) && gossip.is_known_peer(name));
+        for (name, node) in other_nodes {
+            // Without gossip no features are advertised, and the operator must run the same version
+            // on all nodes.
+            if !gossip.is_standalone() && !gossip.peer_supports(name, Feature::BgpDsr) {
                 without_bgp_dsr.insert(name.clone());
             }
-            if cluster.supports(name, Feature::Gue) {
-                let mine = |peer: &IpAddr| known.iter().find(|it| it.is_ipv4() == peer.is_ipv4());
-                let ways = node.addresses.iter();
-                let ways = ways.filter_map(|peer| Some((*peer, *mine(peer)?)));
-                tunnels.insert(name.clone(), ways.collect());
+            if gossip.peer_supports(name, Feature::Gue) {
+                let local_address_for = |peer: &IpAddr| {
+                    local_addresses
+                        .iter()
+                        .find(|local| local.is_ipv4() == peer.is_ipv4())
+                };
+                let address_pairs = node.addresses.iter();
+                let address_pairs =
+                    address_pairs.filter_map(|peer| Some((*peer, *local_address_for(peer)?)));
+                tunnels.insert(name.clone(), address_pairs.collect());
             }
             for &addr in &node.addresses {
-                let route = survey.nodes.to(network, addr).await?;
+                let route = netlink_cache
+                    .routes_to_peers
+                    .get_or_lookup(network, addr)
+                    .await?;
                 let on_link = route.kind == RouteKind::Unicast && route.gateway.is_none();
-                let by = route.egress.filter(|egress| attached.contains(egress));
-                if let (true, Some(interface)) = (on_link, by) {
-                    there.insert(name.clone(), Peer { addr, interface });
+                let egress = route
+                    .egress_ifindex
+                    .filter(|egress| attached.contains(egress));
+                if let (true, Some(interface)) = (on_link, egress) {
+                    on_link_peers.insert(name.clone(), OnLinkPeer { addr, interface });
                     break;
                 }
             }
         }
-        (self.there, self.tunnels) = (there, tunnels);
-        self.without_bgp_dsr = without_bgp_dsr;
+        (self.on_link_peers, self.gue_tunnels) = (on_link_peers, tunnels);
+        self.peers_without_bgp_dsr = without_bgp_dsr;
         Ok(())
     }
 
-    /// Has the kernel ask, now and then, whether those are still there to whom programs send by
-    /// themselves.
-    pub(crate) async fn use_next_hops(
+    /// Periodically marks the datapath's next hops as used, so that the kernel revalidates their
+    /// neighbour entries. The BPF programs bypass the stack, so the kernel does not see that
+    /// traffic.
+    pub(crate) async fn refresh_next_hop_neighbours(
         &mut self,
         datapath: &Datapath,
         interfaces: &BTreeSet<u32>,
-        network: &Network,
+        network: &NetlinkClient,
     ) {
-        if self.used.is_some_and(|at| at.elapsed() < USED) {
+        if self
+            .neighbours_refreshed_at
+            .is_some_and(|refreshed_at| refreshed_at.elapsed() < NEIGHBOUR_REFRESH_INTERVAL)
+        {
             return;
         }
-        self.used = Some(Instant::now());
-        let links = datapath.next_hops();
-        let told = network.use_neighbours(&links, interfaces).await;
-        let failure = told.err().map(|error| {
+        self.neighbours_refreshed_at = Some(Instant::now());
+        let next_hop_macs = datapath.cached_next_hop_macs();
+        let result = network
+            .revalidate_stale_neighbours(&next_hop_macs, interfaces)
+            .await;
+        let failure = result.err().map(|error| {
             format!("{error}; nodes whose hardware address changes may not be found again")
         });
         if let Some(failure) = failure
             .as_ref()
-            .filter(|it| self.failure.as_ref() != Some(it))
+            .filter(|failure| self.neighbour_refresh_error.as_ref() != Some(failure))
         {
             tracing::warn!("{failure}; trying again");
         }
-        self.failure = failure;
+        self.neighbour_refresh_error = failure;
     }
 
-    fn to_keep(&self, cluster: &Cluster) -> Kept {
-        let view = &cluster.view;
-        let there = self.there.iter();
-        let there = there.filter(|(name, _)| !view.lost.contains(*name));
-        let there: BTreeMap<_, _> = there
-            .map(|(name, it)| (name.clone(), (it.interface, it.addr)))
+    /// Returns the on-link peers whose neighbour entries the kernel should keep resolved: all that
+    /// gossip has not declared dead.
+    fn neighbours_to_manage(&self, gossip: &GossipState) -> ManagedNeighbours {
+        let view = &gossip.view;
+        let on_link = self.on_link_peers.iter();
+        let on_link = on_link.filter(|(name, _)| !view.lost.contains(*name));
+        let on_link: BTreeMap<_, _> = on_link
+            .map(|(name, peer)| (name.clone(), (peer.interface, peer.addr)))
             .collect();
-        let gone = there
+        let departed = on_link
             .iter()
-            .filter(|(name, _)| cluster.met.contains_key(*name))
+            .filter(|(name, _)| gossip.known_peers.contains_key(*name))
             .filter(|(name, _)| !view.members.contains_key(*name))
             .map(|(_, key)| *key);
-        Kept {
-            gone: gone.collect(),
-            there,
+        ManagedNeighbours {
+            departed_peers: departed.collect(),
+            on_link_peers: on_link,
         }
     }
 
-    /// Whether the kernel has to be told of others than those that it keeps.
-    pub(crate) fn are_others_than(&self, kept: Option<&Kept>, cluster: &Cluster) -> bool {
-        kept != Some(&self.to_keep(cluster))
+    /// Returns whether the peers that need managed neighbour entries differ from those last
+    /// `installed` in the kernel.
+    pub(crate) fn managed_neighbours_changed(
+        &self,
+        installed: Option<&ManagedNeighbours>,
+        gossip: &GossipState,
+    ) -> bool {
+        installed != Some(&self.neighbours_to_manage(gossip))
     }
 
-    /// Sees to it that the kernel goes on knowing the link addresses of those that are not lost.
-    /// True where some peer has fallen silent, or speaks again.
+    /// Asks the kernel to keep the MAC addresses of the on-link peers resolved, and detects the
+    /// peers that have stopped answering ARP or NDP. Returns whether the set of unresponsive peers
+    /// changed.
     ///
     /// # Errors
-    /// Where the kernel does not answer; it is to be asked again.
-    pub(crate) async fn keep(
+    ///
+    /// Fails if a netlink request fails. The caller should retry.
+    pub(crate) async fn sync_managed_neighbours(
         &mut self,
-        cluster: &mut Cluster,
-        survey: &mut Survey,
-        network: &Network,
+        gossip: &mut GossipState,
+        netlink_cache: &mut NetlinkCache,
+        network: &NetlinkClient,
     ) -> Result<bool, NetError> {
-        let kept = self.to_keep(cluster);
-        let Kept { there, gone } = &kept;
-        let wanted = there.values().copied().collect();
-        let doubted = |key: &(u32, IpAddr)| gone.contains(key);
-        survey.kept = None;
-        let known = network.keep_neighbours(wanted, doubted).await?;
-        survey.kept = Some(kept.clone());
-        let (now, members) = (Instant::now(), &cluster.view.members);
-        let away = there
+        let managed = self.neighbours_to_manage(gossip);
+        let ManagedNeighbours {
+            on_link_peers,
+            departed_peers,
+        } = &managed;
+        let neighbours = on_link_peers.values().copied().collect();
+        let needs_probe = |key: &(u32, IpAddr)| departed_peers.contains(key);
+        netlink_cache.managed_neighbours = None;
+        let neighbour_states = network.manage_neighbours(neighbours, needs_probe).await?;
+        netlink_cache.managed_neighbours = Some(managed.clone());
+        let (now, members) = (Instant::now(), &gossip.view.members);
+        let non_members = on_link_peers
             .iter()
             .filter(|(name, _)| !members.contains_key(*name));
-        let unanswered = away.filter(|(_, key)| known.get(key) != Some(&Known::Yes));
-        self.unanswered = unanswered
-            .map(|(name, _)| (name, self.unanswered.get(name).copied().unwrap_or(now)))
+        let unconfirmed = non_members
+            .filter(|(_, key)| neighbour_states.get(key) != Some(&NeighbourResolution::Resolved));
+        self.unconfirmed_since = unconfirmed
+            .map(|(name, _)| {
+                (
+                    name,
+                    self.unconfirmed_since.get(name).copied().unwrap_or(now),
+                )
+            })
             .map(|(name, since)| (name.clone(), since))
             .collect();
-        let silent = self.unanswered.iter();
-        let silent = silent.filter(|(_, since)| now - **since >= SILENT);
-        Ok(cluster.fall_silent(silent.map(|(name, _)| name.clone()).collect()))
+        let unresponsive = self.unconfirmed_since.iter();
+        let unresponsive =
+            unresponsive.filter(|(_, since)| now - **since >= NEIGHBOUR_REPLY_TIMEOUT);
+        Ok(gossip.set_unresponsive_nodes(unresponsive.map(|(name, _)| name.clone()).collect()))
     }
 }

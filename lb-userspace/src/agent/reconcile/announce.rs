@@ -1,5 +1,8 @@
-//! From what is in force to who answers for an address: elections, claims, and what the others hear
-//! of them. The program answers for as long as the agent vouches for it, and the announcer speaks.
+//! The announcement step of a reconcile: elects an owner for each VIP, claims the VIPs that this
+//! node wins, and publishes the result by gossip, BGP and Kubernetes status.
+//!
+//! The BPF program answers ARP and NDP for claimed VIPs until a deadline that the agent keeps
+//! renewing. The announcer sends the gratuitous ARP and unsolicited neighbour advertisements.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use lb_model::{BalancerName, Node, TrafficPolicy};
+use lb_model::{LoadBalancerName, Node, TrafficPolicy};
 use lb_node::announce::{self, Claims};
 use tokio::time::{Instant, timeout_at};
 
@@ -15,466 +18,588 @@ use crate::{
     agent::{
         address::prefixes,
         peer::members::PeerChange,
-        selftest::{dry_run, path_probe::PeerResults},
-        state::{State, announceable},
-        vip::{conflicts::Answer, election_state::Ballot},
+        selftest::{dry_run, path_probe::PeerProbeResults},
+        state::{AgentState, announceable_vips},
+        vip::{conflicts::ConflictEvent, election_state::LocalElectionInputs},
     },
-    election::{self, EXCLUDED, Subject},
-    ipam::{Authority, Told},
-    k8s::status::Status,
-    membership::{self, Feature, Features, Words},
+    election::{self, EXCLUDE_LB_LABEL, VipGroup},
+    ipam::{Allocator, GossipedAllocations},
+    k8s::status::ReportedStatus,
+    membership::{self, Feature, Features, MemberState},
 };
 
-/// How long the program goes on answering without an agent, where no other node would
-/// take over: longer than an agent takes to start again.
-const ALONE: Duration = Duration::from_secs(60);
-/// The same where others share the addresses and are not there at the moment: they might be
-/// back before this node's agent is.
-const DESERTED: Duration = Duration::from_secs(10);
-/// How long others may take to announce what a node that stops hands over.
-const HAND_OVER: Duration = Duration::from_millis(1500);
+/// Time for which the BPF program of a standalone node keeps answering ARP and NDP without an
+/// agent. No other node would take over, so this is longer than an agent restart.
+const STANDALONE_ARP_GRACE_PERIOD: Duration = Duration::from_secs(60);
+/// Time for which the BPF program keeps answering ARP and NDP after the agent exits, if gossip is
+/// configured but no other node could take the VIPs. It is short because other nodes may return
+/// before this node's agent does.
+const CLUSTERED_ARP_GRACE_PERIOD: Duration = Duration::from_secs(10);
+/// Maximum time that a stopping agent waits for other nodes to take over its VIPs.
+const GRACEFUL_FAILOVER_TIMEOUT: Duration = Duration::from_millis(1500);
 
-impl State {
-    /// Brings what is claimed in line with what this node is elected for: its datapath is in
-    /// place by now. The program knows first, of what is new and of what is released, and of whoever
-    /// had an address before.
-    pub(crate) fn claim(&mut self) {
-        self.judge_self_tests();
-        let there = self.announceable();
-        let mut subject = dry_run::Subject::new(
-            self.addresses.assigned(),
+impl AgentState {
+    /// Runs the VIP elections, and updates this node's ARP and NDP claims, BGP routes and gossip
+    /// state to match. The service maps must already be up to date.
+    ///
+    /// The BPF program learns of gained and released VIPs, and of their previous owners, before
+    /// anything is announced.
+    pub(crate) fn reconcile_announcements(&mut self) {
+        self.evaluate_path_probes();
+        let announceable = self.announceable_vips();
+        let mut runner = dry_run::DryRunner::new(
+            self.address_assigner.desired_with_addresses(),
             &mut self.datapath,
             &self.links,
-            &self.in_force,
+            &self.applied,
         );
-        self.ownership.proofs.follow(&there, &mut subject);
-        let ballot = Ballot {
+        self.election
+            .dry_run_checks
+            .check_new_and_failing_vips(&announceable, &mut runner);
+        let inputs = LocalElectionInputs {
             options: &self.options,
-            assigned: self.addresses.assigned(),
+            desired_with_addresses: self.address_assigner.desired_with_addresses(),
             links: &self.links,
-            cluster: &self.cluster,
-            there: &there,
+            gossip: &self.gossip,
+            announceable_vips: &announceable,
         };
-        let (mut claims, mut again) = self.ownership.elect(&ballot);
-        // Before that an answer would count that came while nobody could hear the question.
-        let announces = self.options.announce && self.cluster.is_settled();
-        if self.options.detect_conflicts && announces {
-            let for_nat = &self.options.snat.addresses;
-            let known = self.ownership.had_by_others().chain(for_nat);
-            let nodes = || self.cluster.addresses(&self.wanted);
-            claims = self.acd.clear(claims, &there, known, &self.links, nodes);
+        let (mut claims, mut reannounce) = self.election.run_elections(&inputs);
+        // Conflict probes wait for gossip to converge. Before that, the link may not be forwarding
+        // yet, and the lack of a reply would prove nothing.
+        let may_announce = self.options.announce_vips && self.gossip.is_converged();
+        if self.options.detect_address_conflicts && may_announce {
+            let snat_addresses = &self.options.snat.dedicated_addresses;
+            let known_free = self
+                .election
+                .vips_held_by_other_nodes()
+                .chain(snat_addresses);
+            let node_addresses = || self.gossip.other_nodes_by_address(&self.source_state);
+            claims = self.conflict_detector.filter_claims_and_probe(
+                claims,
+                &announceable,
+                known_free,
+                &self.links,
+                node_addresses,
+            );
         }
         let conflicts = self.announcer.take_conflicts();
-        self.acd.track_rivals(conflicts, &claims, &self.cluster);
-        let released = self.acd.monitor_nodes(&self.links);
-        let former = &self.ownership.claims;
-        // Neighbour caches point to the node that has stopped answering.
-        again.extend(released.keys().filter(|ip| former.contains_key(*ip)));
-        let gained = claims.keys().filter(|ip| !former.contains_key(*ip));
-        let mut gained: BTreeSet<IpAddr> = gained.chain(&again).copied().collect();
-        let formers = self.datapath.formers();
-        let mut formers = self
-            .ownership
-            .formers(formers, &claims, &gained, &self.peers, &ballot);
+        self.conflict_detector
+            .track_competing_announcers(conflicts, &claims, &self.gossip);
+        let released = self
+            .conflict_detector
+            .monitor_and_take_released_vips(&self.links);
+        let previous_claims = &self.election.claimed_vips;
+        // Announce released VIPs again, because neighbour caches still point to the node that
+        // stopped answering.
+        reannounce.extend(
+            released
+                .keys()
+                .filter(|ip| previous_claims.contains_key(*ip)),
+        );
+        let gained = claims
+            .keys()
+            .filter(|ip| !previous_claims.contains_key(*ip));
+        let mut gained: BTreeSet<IpAddr> = gained.chain(&reannounce).copied().collect();
+        let previous_owners = self.datapath.previous_owners();
+        let mut previous_owners = self.election.compute_previous_owners(
+            previous_owners,
+            &claims,
+            &gained,
+            &self.forwarding_peers,
+            &inputs,
+        );
         for (ip, node) in released.iter().filter(|(ip, _)| claims.contains_key(*ip)) {
-            // That node's agent holds the flow entries of the connections that began there.
+            // The datapath of the releasing node holds the flow entries of the connections that
+            // started there.
             let previous = node
                 .as_ref()
-                .and_then(|node| self.peers.address_for(node, *ip));
-            formers.extend(previous.map(|previous| (*ip, previous)));
+                .and_then(|node| self.forwarding_peers.forwarding_address(node, *ip));
+            previous_owners.extend(previous.map(|previous| (*ip, previous)));
         }
-        let told = self.told(&there);
-        for ip in self.routers.gain(&told) {
-            // Others have had it, as routers spread connections over all.
-            let elder = self
-                .cluster
-                .elders()
-                .filter(|name| self.cluster.supports(name, Feature::BgpDsr))
-                .find_map(|it| self.peers.address_for(it, ip));
-            if let Some(elder) = elder.filter(|_| gained.insert(ip)) {
-                formers.insert(ip, elder);
+        let bgp_vips = self.vips_to_advertise_by_bgp(&announceable);
+        for ip in self.bgp.record_newly_advertised(&bgp_vips) {
+            // Routers spread a VIP's connections over all advertising nodes, so any established
+            // member can act as the previous owner.
+            let established_peer = self
+                .gossip
+                .established_peers()
+                .filter(|name| self.gossip.peer_supports(name, Feature::BgpDsr))
+                .find_map(|name| self.forwarding_peers.forwarding_address(name, ip));
+            if let Some(established_peer) = established_peer.filter(|_| gained.insert(ip)) {
+                previous_owners.insert(ip, established_peer);
             }
         }
-        if let Err(error) = self.datapath.set_formers(&formers, &gained) {
+        if let Err(error) = self.datapath.set_previous_owners(&previous_owners, &gained) {
             let failure = format!(
                 "{error}; connections that began at an address's previous node \
                                    will break"
             );
-            self.warnings.failures.push(failure);
+            self.warnings.reconcile_failures.push(failure);
         }
-        self.announce(claims, &again);
-        self.tell_routers(&told);
-        self.speak();
-        self.vouch();
-        self.tell_announced();
-        self.tell_hook();
+        self.apply_claims(claims, &reannounce);
+        self.advertise_bgp_routes(&bgp_vips);
+        self.publish_gossip_state();
+        self.renew_arp_deadline();
+        self.publish_kubernetes_status();
+        self.update_notify_hook();
     }
 
-    /// Combines this node's self-tests with those of the others. Returns whether the outcome has changed.
-    pub(crate) fn judge_self_tests(&mut self) -> bool {
-        let mut peers = None;
-        for (_, member) in self.cluster.others() {
-            let peers: &mut PeerResults = peers.get_or_insert_default();
-            for (&ip, &passed) in &member.words.self_tests {
+    /// Combines this node's path probe results with those gossiped by other nodes, and updates the
+    /// sets of degraded and failed VIPs. Returns whether anything changed.
+    pub(crate) fn evaluate_path_probes(&mut self) -> bool {
+        let mut peer_results = None;
+        for (_, member) in self.gossip.other_members() {
+            let peer_results: &mut PeerProbeResults = peer_results.get_or_insert_default();
+            for (&ip, &passed) in &member.state.self_tests {
                 match passed {
-                    true => peers.passed.insert(ip),
-                    false => peers.failed.insert(ip),
+                    true => peer_results.passed_vips.insert(ip),
+                    false => peer_results.failed_vips.insert(ip),
                 };
             }
         }
-        let own = &mut self.ownership;
-        let new = self
-            .trips
-            .judge(peers.as_ref(), |ip| own.claims.contains_key(&ip));
-        let changed =
-            own.doubted != new.doubted || own.dead != new.dead || own.self_tests != new.results;
-        (own.doubted, own.dead, own.self_tests) = (new.doubted, new.dead, new.results);
+        let election_state = &mut self.election;
+        let evaluation = self
+            .path_prober
+            .evaluate_results(peer_results.as_ref(), |ip| {
+                election_state.claimed_vips.contains_key(&ip)
+            });
+        let changed = election_state.degraded_vips != evaluation.degraded_vips
+            || election_state.failed_vips != evaluation.failed_vips
+            || election_state.path_probe_results != evaluation.results_to_gossip;
+        (
+            election_state.degraded_vips,
+            election_state.failed_vips,
+            election_state.path_probe_results,
+        ) = (
+            evaluation.degraded_vips,
+            evaluation.failed_vips,
+            evaluation.results_to_gossip,
+        );
         changed
     }
 
-    fn announce(&mut self, mut claims: Claims, again: &BTreeSet<IpAddr>) {
-        let answerable = announce::answerable(&claims, &self.links.all);
-        let claimed = self.datapath.set_claims(&answerable);
-        if let Err(error) = &claimed {
+    /// Writes `claims` to the BPF map and passes them to the announcer, which also repeats the
+    /// announcement of the VIPs in `reannounce`.
+    fn apply_claims(&mut self, mut claims: Claims, reannounce: &BTreeSet<IpAddr>) {
+        let answerable = announce::filter_answerable_claims(&claims, &self.links.by_index);
+        let result = self.datapath.set_claims(&answerable);
+        if let Err(error) = &result {
             let failure = format!("claiming addresses: {error}");
-            self.warnings.failures.push(failure);
+            self.warnings.reconcile_failures.push(failure);
             claims = self.datapath.claims();
         }
-        self.ownership.claims.clone_from(&claims);
+        self.election.claimed_vips.clone_from(&claims);
         self.announcer.set_claims(claims);
-        if claimed.is_ok() {
-            self.announcer.repeat(again);
+        if result.is_ok() {
+            self.announcer.reannounce(reannounce);
         }
     }
 
-    /// Has routers know of the addresses that they may be `told`. Without a valid source they know what they
-    /// knew.
-    fn tell_routers(&mut self, told: &BTreeSet<IpAddr>) {
-        let Some(desired) = self.addresses.assigned() else {
+    /// Advertises `vips` to the BGP peers. Does nothing if the source has never been valid.
+    fn advertise_bgp_routes(&mut self, vips: &BTreeSet<IpAddr>) {
+        let Some(desired_with_addresses) = self.address_assigner.desired_with_addresses() else {
             return;
         };
-        let node = desired.nodes.get(&self.options.node);
-        let labels = node.map(|it| it.labels.clone()).unwrap_or_default();
-        self.routers
-            .tell(desired, &labels, self.cluster.leaving, told);
+        let node = desired_with_addresses.nodes.get(&self.options.node_name);
+        let labels = node.map(|node| node.labels.clone()).unwrap_or_default();
+        self.bgp.advertise_routes(
+            desired_with_addresses,
+            &labels,
+            self.gossip.is_leaving,
+            vips,
+        );
     }
 
-    /// Those of the addresses that are `there` which routers may be told of: this node serves them.
-    fn told(&self, there: &BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
-        let desired = self.addresses.assigned();
-        let Some(desired) = desired.filter(|it| !it.routers.is_empty()) else {
+    /// Returns the `announceable` VIPs that this node can serve and is allowed to advertise by BGP.
+    fn vips_to_advertise_by_bgp(&self, announceable: &BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
+        let desired_with_addresses = self.address_assigner.desired_with_addresses();
+        let Some(desired_with_addresses) =
+            desired_with_addresses.filter(|desired| !desired.bgp_peers.is_empty())
+        else {
             return BTreeSet::new();
         };
         let options = &self.options;
-        let nothing = Node::default();
-        let node = desired.nodes.get(&options.node).unwrap_or(&nothing);
-        let excluded = node.labels.contains_key(EXCLUDED) && !options.ignore_excluded;
-        let announces = options.announce && !excluded && !node.network_unavailable;
-        let subjects = election::subjects(desired);
-        let serves = |&ip: &IpAddr| {
-            let subject = subjects.get(&ip).filter(|it| it.is_usable());
-            let has_pod = |it: &Subject<'_>| {
-                it.policy == TrafficPolicy::Cluster || it.is_ready_on(&options.node)
+        let default_node = Node::default();
+        let node = desired_with_addresses
+            .nodes
+            .get(&options.node_name)
+            .unwrap_or(&default_node);
+        let excluded = node.labels.contains_key(EXCLUDE_LB_LABEL) && !options.ignore_exclude_label;
+        let may_announce = options.announce_vips && !excluded && !node.network_unavailable;
+        let vip_groups = election::vip_groups(desired_with_addresses);
+        let should_advertise = |&ip: &IpAddr| {
+            let group = vip_groups
+                .get(&ip)
+                .filter(|group| group.has_serving_endpoint());
+            let satisfies_traffic_policy = |group: &VipGroup<'_>| {
+                group.policy == TrafficPolicy::Cluster
+                    || group.has_ready_endpoint_on(&options.node_name)
             };
-            // A new route waits until this node knows who else has had the address.
-            let is_due = self.cluster.is_settled() || self.routers.told.contains_key(&ip);
-            announces
-                && is_due
-                && self.ownership.serves(ip)
-                && subject.is_some_and(has_pod)
-                && desired.routes_of(ip).next().is_some()
+            // A new route waits for gossip to converge, so that this node knows the VIP's previous
+            // owners.
+            let may_advertise_now =
+                self.gossip.is_converged() || self.bgp.advertised_vips.contains_key(&ip);
+            may_announce
+                && may_advertise_now
+                && self.election.can_serve(ip)
+                && group.is_some_and(satisfies_traffic_policy)
+                && desired_with_addresses
+                    .bgp_advertisements_for(ip)
+                    .next()
+                    .is_some()
         };
-        there.iter().copied().filter(serves).collect()
+        announceable
+            .iter()
+            .copied()
+            .filter(should_advertise)
+            .collect()
     }
 
-    /// The addresses that this node may announce as far as its maps say.
-    pub(crate) fn announceable(&self) -> BTreeSet<IpAddr> {
-        announceable(&self.datapath)
+    /// Returns the VIPs that the BPF maps mark as eligible for announcement.
+    pub(crate) fn announceable_vips(&self) -> BTreeSet<IpAddr> {
+        announceable_vips(&self.datapath)
     }
 
-    /// What an election goes by now, where `there` is what this node may announce.
-    pub(crate) fn ballot<'a>(&'a self, there: &'a BTreeSet<IpAddr>) -> Ballot<'a> {
-        Ballot {
+    /// Collects the current inputs of the VIP elections. `announceable` has the VIPs that this node
+    /// could announce.
+    pub(crate) fn local_election_inputs<'a>(
+        &'a self,
+        announceable: &'a BTreeSet<IpAddr>,
+    ) -> LocalElectionInputs<'a> {
+        LocalElectionInputs {
             options: &self.options,
-            assigned: self.addresses.assigned(),
+            desired_with_addresses: self.address_assigner.desired_with_addresses(),
             links: &self.links,
-            cluster: &self.cluster,
-            there,
+            gossip: &self.gossip,
+            announceable_vips: announceable,
         }
     }
 
-    /// Checks the datapath behind some addresses. True where one is no more what it was.
-    pub(crate) fn prove_in_turn(&mut self) -> bool {
-        let mut subject = dry_run::Subject::new(
-            self.addresses.assigned(),
+    /// Runs dry-run checks for the next batch of VIPs. Returns whether any VIP changed between
+    /// working and failing.
+    pub(crate) fn run_next_dry_run_checks(&mut self) -> bool {
+        let mut runner = dry_run::DryRunner::new(
+            self.address_assigner.desired_with_addresses(),
             &mut self.datapath,
             &self.links,
-            &self.in_force,
+            &self.applied,
         );
-        self.ownership.proofs.check_in_turn(&mut subject)
+        self.election.dry_run_checks.recheck_next_batch(&mut runner)
     }
 
-    /// What stations on the LAN keep this node from announcing.
-    pub(crate) fn conflicts(&self) -> impl Iterator<Item = (IpAddr, String)> {
-        self.acd.conflicts(|| self.announceable())
+    /// Returns the VIPs that this node does not announce because another host on the LAN uses them,
+    /// each with a message for the operator.
+    pub(crate) fn address_conflicts(&self) -> impl Iterator<Item = (IpAddr, String)> {
+        self.conflict_detector
+            .conflict_messages(|| self.announceable_vips())
     }
 
-    /// Whether this node, alone, gives addresses out.
-    pub(crate) fn gives_addresses(&self) -> bool {
-        self.authority_in(&self.cluster.view).is_this()
+    /// Returns whether this node is currently responsible for allocating pool addresses.
+    pub(crate) fn is_address_allocator(&self) -> bool {
+        self.allocator_for_view(&self.gossip.view).is_local()
     }
 
-    fn authority_in<'a>(&'a self, view: &'a membership::View) -> Authority<'a> {
-        self.cluster.authority(view, &self.wanted)
+    fn allocator_for_view<'a>(&'a self, view: &'a membership::MembershipView) -> Allocator<'a> {
+        self.gossip.select_allocator(view, &self.source_state)
     }
 
-    /// Joins the others, where there are any.
-    pub(crate) fn join(&mut self, options: Option<membership::Options>) -> anyhow::Result<()> {
+    /// Starts gossip and sets its seed addresses. Does nothing on a standalone node, where
+    /// `options` is `None`.
+    pub(crate) fn join_gossip(
+        &mut self,
+        options: Option<membership::Options>,
+    ) -> anyhow::Result<()> {
         if let Some(options) = options {
-            self.cluster.join(options, self.datapath.lease()?)?;
-            self.cluster.seek(&self.wanted);
+            self.gossip
+                .start_gossip(options, self.datapath.open_arp_deadline()?)?;
+            self.gossip.update_seeds(&self.source_state);
         }
         Ok(())
     }
 
-    /// Takes over who is there. Claims come first: clients wait for them.
-    pub(crate) async fn view_changed(&mut self) {
-        let Some((before, reunited)) = self.cluster.follow() else {
+    /// Handles a change in gossip membership or in a member's state. Updates VIP claims before the
+    /// slower reconcile where possible, because clients are waiting for the failover.
+    pub(crate) async fn on_membership_change(&mut self) {
+        let Some((previous_view, isolation_ended)) = self.gossip.refresh_view() else {
             return;
         };
-        let told = self.cluster.hear(&before);
-        let there = self.announceable();
-        self.ownership.remember_claimants(&there, &self.cluster);
-        let lost = before.lost != self.cluster.view.lost;
-        // Whoever takes an address has the endpoints of all others first, and the ways to them.
-        let returned = !before.lost.is_subset(&self.cluster.view.lost);
-        let met = self.remember_peers();
-        if reunited {
-            self.claim();
+        let allocations_changed = self.gossip.merge_gossiped_allocations(&previous_view);
+        let announceable = self.announceable_vips();
+        self.election
+            .record_remote_owners(&announceable, &self.gossip);
+        let lost_nodes_changed = previous_view.lost != self.gossip.view.lost;
+        // If a lost node has returned, restore its endpoints and the routes to them before claiming
+        // any VIP.
+        let lost_node_returned = !previous_view.lost.is_subset(&self.gossip.view.lost);
+        let forwarding_changed = self.persist_known_peers();
+        if isolation_ended {
+            self.reconcile_announcements();
         }
-        let unusable = self.reconsider();
-        let settled = before.settled != self.cluster.view.settled;
-        let reassign =
-            settled || told || self.authority_in(&before) != self.authority_in(&self.cluster.view);
-        let mut members = self.cluster.view.members.keys();
-        if members.any(|it| !before.members.contains_key(it)) {
-            // Whoever came may have spoken for an address on its side of a split.
-            self.ownership.repeat_all();
+        let network_facts_changed = self.reassign_if_network_facts_changed();
+        let convergence_changed = previous_view.converged != self.gossip.view.converged;
+        let reassign = convergence_changed
+            || allocations_changed
+            || self.allocator_for_view(&previous_view)
+                != self.allocator_for_view(&self.gossip.view);
+        let mut members = self.gossip.view.members.keys();
+        if members.any(|name| !previous_view.members.contains_key(name)) {
+            // The new member may have announced the same VIPs on its side of a network partition.
+            self.election.schedule_reannouncement();
         }
         if reassign {
-            self.assign();
+            self.assign_addresses();
         }
-        if returned || met {
+        if lost_node_returned || forwarding_changed {
             self.reconcile().await;
             return;
         }
-        self.claim();
-        if lost || reassign || unusable {
+        self.reconcile_announcements();
+        if lost_nodes_changed || reassign || network_facts_changed {
             self.reconcile().await;
         }
     }
 
-    /// Writes down where others were met. True where somebody was never met before.
-    fn remember_peers(&mut self) -> bool {
-        self.cluster.meet(&self.wanted);
-        let change = self.cluster.store_peers(&mut self.memory);
+    /// Saves the peers' gossip addresses and features to the state file. Returns whether a peer is
+    /// new or has changed its features, which affects how packets are forwarded to it.
+    fn persist_known_peers(&mut self) -> bool {
+        self.gossip.update_known_peers(&self.source_state);
+        let change = self.gossip.store_peers(&mut self.persisted);
         if change == PeerChange::None {
             return false;
         }
-        if let Err(error) = self.memory.save(&self.options.state_dir) {
+        if let Err(error) = self.persisted.save(&self.options.state_dir) {
             tracing::warn!("the next agent will not know where the other nodes are: {error}");
         }
-        change == PeerChange::Forwarding
+        change == PeerChange::AffectsForwarding
     }
 
-    /// Goes by what the LAN has answered.
-    pub(crate) async fn answered(&mut self, answer: Answer) {
-        self.acd
-            .note(answer, &self.cluster, &self.wanted, &self.links);
-        if self.reconsider() {
+    /// Handles a result of address conflict detection: reassigns addresses if necessary, and
+    /// updates the announcements.
+    pub(crate) async fn on_conflict_event(&mut self, event: ConflictEvent) {
+        self.conflict_detector
+            .record_event(event, &self.gossip, &self.source_state, &self.links);
+        if self.reassign_if_network_facts_changed() {
             self.reconcile().await;
         } else {
-            self.claim();
+            self.reconcile_announcements();
         }
     }
 
-    /// Tells the others how this node stands, and lets the lease go on.
-    pub(crate) fn speak(&self) {
-        let Some(membership) = &self.cluster.membership else {
+    /// Publishes this node's state by gossip, and confirms that its claims match the current
+    /// membership view, which lets the gossip thread keep renewing the ARP deadline.
+    pub(crate) fn publish_gossip_state(&self) {
+        let Some(membership) = &self.gossip.membership else {
             return;
         };
-        let mut members = self.ownership.members(&self.cluster);
-        let wants = |name: &BalancerName| {
-            let wanted = self.wanted.desired.as_ref();
-            wanted.is_some_and(|it| it.balancers.contains_key(name))
+        let mut members = self.election.member_election_states(&self.gossip);
+        let is_in_source = |name: &LoadBalancerName| {
+            let desired_with_network_facts = self.source_state.desired_with_network_facts.as_ref();
+            desired_with_network_facts
+                .is_some_and(|desired| desired.address_requests.contains_key(name))
         };
         let prefixes = self
-            .wanted
-            .desired
+            .source_state
+            .desired_with_network_facts
             .as_ref()
-            .map(|it| prefixes::named(&self.prefixes, it));
-        let attached = self.links.attached();
+            .map(|desired| {
+                prefixes::prefixes_of_pool_interfaces(&self.local_ipv6_prefixes, desired)
+            });
+        let attached = self.links.attached_interfaces();
         let macs = attached
             .iter()
-            .filter_map(|index| self.links.all.get(index));
-        membership.say(Words {
-            standing: members.remove(&self.options.node).unwrap_or_default(),
-            allocations: Told::new(&self.memory.addresses, wants),
-            stations: self.acd.stations(),
-            self_tests: self.ownership.self_tests.clone(),
+            .filter_map(|index| self.links.by_index.get(index));
+        membership.publish_state(MemberState {
+            election: members.remove(&self.options.node_name).unwrap_or_default(),
+            allocations: GossipedAllocations::new(
+                &self.persisted.address_allocations,
+                is_in_source,
+            ),
+            foreign_hosts: self.conflict_detector.foreign_hosts(),
+            self_tests: self.election.path_probe_results.clone(),
             features: Features::supported(),
             macs: macs.filter_map(|link| link.mac).collect(),
             prefixes: prefixes.unwrap_or_default(),
-            leases: self.leases.records.clone(),
+            dhcp_leases: self.dhcp_leases.records_by_client.clone(),
         });
-        membership.confirm(self.cluster.view.number);
+        membership.acknowledge_view(self.gossip.view.sequence);
     }
 
-    /// Has the program go on answering: called on every tick, and when claims change. Among
-    /// others, gossip's own thread renews the lease, in short steps.
-    pub(crate) fn vouch(&self) {
-        if let Some(membership) = &self.cluster.membership {
-            membership.confirm(self.cluster.view.number);
-        } else if self.cluster.is_alone()
-            && let Err(error) = self.lease.renew(ALONE)
+    /// Extends the deadline until which the BPF program answers ARP and NDP. Called on every tick
+    /// and whenever claims change. With gossip, this only signals the gossip thread, which renews
+    /// the deadline in short steps.
+    pub(crate) fn renew_arp_deadline(&self) {
+        if let Some(membership) = &self.gossip.membership {
+            membership.acknowledge_view(self.gossip.view.sequence);
+        } else if self.gossip.is_standalone()
+            && let Err(error) = self.arp_deadline.renew(STANDALONE_ARP_GRACE_PERIOD)
         {
             tracing::error!("{error}; this node does not answer for its addresses");
         }
     }
 
-    /// Has the cluster know which Services this node announces, and which nobody can.
-    pub(crate) fn tell_announced(&self) {
-        let (Some(writer), Some(assignment)) = (&self.cluster_status, &self.addresses.assignment)
-        else {
+    /// Reports to Kubernetes which Services this node announces by L2 or BGP, the state of its BGP
+    /// sessions, and which Services cannot be announced.
+    pub(crate) fn publish_kubernetes_status(&self) {
+        let (Some(writer), Some(assignment)) = (
+            &self.kubernetes_status_writer,
+            &self.address_assigner.assignment,
+        ) else {
             return;
         };
-        let claims = &self.ownership.claims;
-        let attached = self.links.client_facing();
+        let claims = &self.election.claimed_vips;
+        let attached = self.links.client_facing_interfaces();
         let announced = assignment.addresses.iter().filter_map(|(name, addresses)| {
             let claimed: Vec<_> = addresses.iter().filter_map(|ip| claims.get(ip)).collect();
-            let on: BTreeSet<u32> = claimed.iter().copied().flatten().copied().collect();
-            let names = on.iter().filter_map(|index| self.links.all.get(index));
-            let names = names.map(|it| it.name.clone());
-            let told = if on == attached {
+            let interfaces: BTreeSet<u32> = claimed.iter().copied().flatten().copied().collect();
+            let names = interfaces
+                .iter()
+                .filter_map(|index| self.links.by_index.get(index));
+            let names = names.map(|link| link.name.clone());
+            let interface_names = if interfaces == attached {
                 BTreeSet::new()
             } else {
                 names.collect()
             };
-            (!claimed.is_empty()).then(|| (name.clone(), told))
+            (!claimed.is_empty()).then(|| (name.clone(), interface_names))
         });
         let announced = announced.collect();
         let routed = assignment.addresses.iter().filter_map(|(name, addresses)| {
-            let routers = addresses.iter().filter_map(|ip| self.routers.told.get(ip));
-            let routers: BTreeSet<String> = routers.flatten().cloned().collect();
-            (!routers.is_empty()).then(|| (name.clone(), routers))
+            let bgp_peers = addresses
+                .iter()
+                .filter_map(|ip| self.bgp.advertised_vips.get(ip));
+            let bgp_peers: BTreeSet<String> = bgp_peers.flatten().cloned().collect();
+            (!bgp_peers.is_empty()).then(|| (name.clone(), bgp_peers))
         });
-        let sessions = self.routers.status().into_iter();
-        // Of one that is tried for the first time nothing is known.
-        let known = sessions.filter(|it| it.established || it.error.is_some());
-        let sessions = known.map(|it| (it.name, (it.address, it.error)));
-        let why = self.unannounced();
+        let sessions = self.bgp.session_statuses().into_iter();
+        // Skip sessions in their first connection attempt, whose outcome is not known yet.
+        let with_outcome =
+            sessions.filter(|session| session.established || session.error.is_some());
+        let sessions = with_outcome.map(|session| (session.name, (session.address, session.error)));
+        let reasons = self.unannounced_vips_to_report();
         let failures = assignment.addresses.iter().filter_map(|(name, addresses)| {
-            let why = addresses.iter().find_map(|ip| why.get(ip))?;
-            Some((name.clone(), why.clone()))
+            let reason = addresses.iter().find_map(|ip| reasons.get(ip))?;
+            Some((name.clone(), reason.clone()))
         });
         let is_served_here = |ip: &IpAddr| {
             claims.contains_key(ip)
-                || self.routers.told.contains_key(ip)
-                || self.ownership.dead.contains(ip)
+                || self.bgp.advertised_vips.contains_key(ip)
+                || self.election.failed_vips.contains(ip)
         };
-        let failing = self.trips.doubts().filter(|(ip, _)| is_served_here(ip));
+        let failing = self
+            .path_prober
+            .failing_vips()
+            .filter(|(ip, _)| is_served_here(ip));
         let failing: BTreeMap<IpAddr, &str> = failing.collect();
-        let failed_self_tests = assignment.addresses.iter().filter_map(|(name, addresses)| {
-            let why = addresses.iter().find_map(|ip| failing.get(ip))?;
+        let failed_path_probes = assignment.addresses.iter().filter_map(|(name, addresses)| {
+            let reason = addresses.iter().find_map(|ip| failing.get(ip))?;
             Some((
                 name.clone(),
-                format!("on node {:?}, {why}", self.options.node),
+                format!("on node {:?}, {reason}", self.options.node_name),
             ))
         });
-        // Nodes of former versions learn nothing.
-        let speaks = self.cluster.is_first_by(|it| it.prefixes.is_empty());
-        writer.write(Status {
-            announced,
-            routed: routed.collect(),
-            sessions: sessions.collect(),
-            failures: failures.collect(),
-            failed_self_tests: failed_self_tests.collect(),
-            unusable: self.acd.unusable_of_pools(&assignment.desired),
-            learned: speaks.then(|| assignment.desired.learned.clone()),
+        // Prefer a member that gossips IPv6 prefixes, because older Naru versions learn none.
+        let is_reporter = self
+            .gossip
+            .is_first_member_by(|member_state| member_state.prefixes.is_empty());
+        writer.set_status(ReportedStatus {
+            l2_announcements: announced,
+            bgp_announcements: routed.collect(),
+            bgp_sessions: sessions.collect(),
+            announce_failures: failures.collect(),
+            failed_self_tests: failed_path_probes.collect(),
+            unusable_addresses: self
+                .conflict_detector
+                .unusable_pool_addresses(&assignment.desired),
+            dynamic_addresses: is_reporter.then(|| assignment.desired.dynamic_addresses.clone()),
         });
     }
 
-    /// Why which addresses are not announced, as far as this node is to tell: what it alone knows, and
-    /// of all else if it is the first node by name.
-    fn unannounced(&self) -> BTreeMap<IpAddr, String> {
-        let members = self.ownership.members(&self.cluster);
-        let mut there = members.iter().filter(|(_, it)| !it.starting && !it.leaving);
-        let speaks = there
+    /// Returns the unannounced VIPs that this node is responsible for reporting, each with the
+    /// reason: its own address conflicts, and also all VIPs without an owner if it is the first
+    /// established member by name.
+    fn unannounced_vips_to_report(&self) -> BTreeMap<IpAddr, String> {
+        let members = self.election.member_election_states(&self.gossip);
+        let mut established = members
+            .iter()
+            .filter(|(_, status)| !status.starting && !status.leaving);
+        let is_reporter = established
             .next()
-            .is_some_and(|(name, _)| self.cluster.is_me(name));
-        let nobodys = self.ownership.unannounced.iter().filter(|_| speaks);
-        let nobodys = nobodys.map(|(ip, why)| (ip, why.to_owned()));
-        nobodys.chain(self.conflicts()).collect()
+            .is_some_and(|(name, _)| self.gossip.is_this_node(name));
+        let ownerless = self
+            .election
+            .unannounced_vips
+            .overdue_vips()
+            .filter(|_| is_reporter);
+        let ownerless = ownerless.map(|(ip, reason)| (ip, reason.to_owned()));
+        ownerless.chain(self.address_conflicts()).collect()
     }
 
-    /// Has the administrator's program know of what this node announces and serves.
-    fn tell_hook(&self) {
-        let Some(hook) = &self.hook else { return };
-        let claimed = self.ownership.claims.keys().copied();
-        let for_nat = &self.options.snat.addresses;
-        let claimed = claimed.filter(|ip| !for_nat.contains(ip)).collect();
-        hook.tell(claimed, &self.in_force.desired.services);
+    /// Passes this node's claimed VIPs and applied services to the `--notify` hook, if one is
+    /// configured.
+    fn update_notify_hook(&self) {
+        let Some(hook) = &self.notify_hook else {
+            return;
+        };
+        let claimed = self.election.claimed_vips.keys().copied();
+        let snat_addresses = &self.options.snat.dedicated_addresses;
+        let claimed = claimed.filter(|ip| !snat_addresses.contains(ip)).collect();
+        hook.update_state(claimed, &self.applied.desired.services);
     }
 
-    /// Hands over what this node announces, then leaves the others.
-    pub(crate) async fn leave(&mut self) {
-        let owned: BTreeSet<IpAddr> = self.ownership.claims.keys().copied().collect();
-        self.cluster.leaving = true;
-        self.claim();
-        let deadline = Instant::now() + HAND_OVER;
-        while !self.handed_over(&owned) {
-            let Some(membership) = &mut self.cluster.membership else {
+    /// Shuts down gracefully: waits briefly for other nodes to take over this node's VIPs, then
+    /// leaves gossip and closes the BGP sessions.
+    pub(crate) async fn fail_over_and_leave(&mut self) {
+        let owned: BTreeSet<IpAddr> = self.election.claimed_vips.keys().copied().collect();
+        self.gossip.is_leaving = true;
+        self.reconcile_announcements();
+        let deadline = Instant::now() + GRACEFUL_FAILOVER_TIMEOUT;
+        while !self.is_failover_complete(&owned) {
+            let Some(membership) = &mut self.gossip.membership else {
                 break;
             };
             if timeout_at(deadline, membership.changed()).await.is_err() {
                 tracing::warn!("other nodes did not take over all addresses in time");
                 break;
             }
-            self.cluster.view = membership.view();
-            self.claim();
+            self.gossip.view = membership.view();
+            self.reconcile_announcements();
         }
-        if let Some(membership) = self.cluster.membership.take() {
+        if let Some(membership) = self.gossip.membership.take() {
             membership.stop();
         }
-        self.routers.stop().await;
+        self.bgp.close_sessions().await;
     }
 
-    /// Whether others announce all of these that any of them may.
-    fn handed_over(&self, owned: &BTreeSet<IpAddr>) -> bool {
-        let there = self.announceable();
-        let ballot = self.ballot(&there);
-        let members = self.ownership.members(&self.cluster);
-        let successors = ballot.winners(&ballot.subjects(), &members);
+    /// Returns whether each of the `owned` VIPs is now claimed by its successor, or has no
+    /// successor.
+    fn is_failover_complete(&self, owned: &BTreeSet<IpAddr>) -> bool {
+        let announceable = self.announceable_vips();
+        let inputs = self.local_election_inputs(&announceable);
+        let members = self.election.member_election_states(&self.gossip);
+        let successors = inputs.elect_owners(&inputs.vip_groups(), &members);
         owned.iter().all(|ip| {
-            let successor = successors.get(ip).and_then(|it| members.get(it));
-            successor.is_none_or(|it| it.claims.contains(ip))
+            let successor = successors.get(ip).and_then(|name| members.get(name));
+            successor.is_none_or(|status| status.claimed_vips.contains(ip))
         })
     }
 
-    /// Leaves what no other node can announce to the next agent of this one, for as long as
-    /// that may take to start; without any, answering ends at once.
-    pub(crate) fn resign(&self) {
-        let left = self.ownership.claims.len();
-        if left == 0 {
-            return self.lease.end();
+    /// Sets the final ARP and NDP deadline at exit. If this node still has VIPs that no other node
+    /// can take, the BPF program keeps answering long enough for the agent to restart. Otherwise it
+    /// stops at once.
+    pub(crate) fn set_arp_deadline_at_exit(&self) {
+        let remaining_vips = self.election.claimed_vips.len();
+        if remaining_vips == 0 {
+            return self.arp_deadline.expire_now();
         }
-        let time = if self.cluster.is_alone() {
-            ALONE
+        let grace_period = if self.gossip.is_standalone() {
+            STANDALONE_ARP_GRACE_PERIOD
         } else {
-            DESERTED
+            CLUSTERED_ARP_GRACE_PERIOD
         };
-        match self.lease.renew(time) {
-            Ok(()) => tracing::info!("answering for {left} addresses for another {time:?}"),
+        match self.arp_deadline.renew(grace_period) {
+            Ok(()) => tracing::info!(
+                "answering for {remaining_vips} addresses for another {grace_period:?}"
+            ),
             Err(error) => tracing::error!("{error}; this node does not answer for its addresses"),
         }
     }

@@ -1,129 +1,169 @@
-//! The step of a reconcile that selects the interfaces and attaches to them. It runs before the maps are
-//! written, so a new backend's interface is attached before the backend gets a connection.
+//! The reconcile step that selects the interfaces to attach to. It runs before the maps are
+//! written, so the interface that leads to a new backend is attached before that backend gets a
+//! connection.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use kube_core::{Selector, SelectorExt};
 use lb_common::Mode;
-use lb_model::{Desired, Node};
+use lb_model::{DesiredState, Node};
 use lb_node::{
     datapath::AttachMode,
-    net::{NetError, Snapshot},
+    net::{NetError, NetworkSnapshot},
 };
 
 use crate::agent::{
-    host::{discovery::Evidence, interfaces},
-    state::{State, announceable},
+    host::{discovery::DiscoveryInputs, interfaces},
+    state::{AgentState, announceable_vips},
 };
 
-impl State {
-    /// Selects the interfaces for a starting agent. Returns those to write into the maps before anything is
-    /// attached, each with whether it runs native XDP. For a new interface that is known only after attaching.
-    pub(crate) async fn select_first_interfaces(
+impl AgentState {
+    /// Selects the interfaces at startup. Returns the indices of those to write into the maps
+    /// before anything is attached, each with whether it runs native XDP. For a new interface the
+    /// flag is false, because the mode is known only after attaching.
+    pub(crate) async fn select_interfaces_at_startup(
         &mut self,
-        snapshot: &Snapshot,
+        snapshot: &NetworkSnapshot,
     ) -> anyhow::Result<BTreeMap<u32, bool>> {
         let inherited = self.datapath.attached_interfaces()?;
-        if interfaces::is_auto(&self.options.interfaces) {
+        if interfaces::is_discovery_enabled(&self.options.interfaces) {
             let mut announced = BTreeSet::new();
-            if self.survey.defaults(&self.network).await?.is_empty() {
+            if self
+                .netlink_cache
+                .default_route_interfaces(&self.network)
+                .await?
+                .is_empty()
+            {
                 announced.extend(self.datapath.claims().into_values().flatten());
             }
             self.links
                 .discovery
-                .inherit(&inherited, &announced, snapshot);
+                .inherit_attached_interfaces(&inherited, &announced, snapshot);
         }
-        for (&index, device) in &self.in_force.image.devices {
+        for (&index, device) in &self.applied.map_image.devices {
             for source in [device.snat_v4, device.snat_v6] {
-                self.links.note_source(index, source.addr.to_ip(), snapshot);
+                self.links
+                    .record_fallback_snat_address(index, source.addr.to_ip(), snapshot);
             }
         }
         self.select_interfaces(snapshot).await?;
-        let mut first: BTreeSet<u32> = self.links.selected().collect();
-        // Traffic is flowing, so an additional interface must wait until it is attached.
-        if !first.is_disjoint(&inherited) {
-            first.retain(|index| inherited.contains(index));
+        let mut initial: BTreeSet<u32> = self.links.selected_interfaces().collect();
+        // The previous agent's programs are forwarding traffic, so an additional interface must not
+        // appear in the maps until it is attached.
+        if !initial.is_disjoint(&inherited) {
+            initial.retain(|index| inherited.contains(index));
         }
-        // A native program stays native. If the maps said otherwise for a moment, TC ingress would process
-        // packets that XDP has already rewritten.
+        // An interface with native XDP stays marked as native. If the maps marked it as generic
+        // even briefly, TC ingress would process packets that XDP has already rewritten.
         let keeps_native = |index: u32| {
-            let device = self.in_force.image.devices.get(&index);
-            self.options.attach != AttachMode::Generic
+            let device = self.applied.map_image.devices.get(&index);
+            self.options.attach_mode != AttachMode::Generic
                 && inherited.contains(&index)
                 && device.is_some_and(|device| device.xdp_redirect != 0)
         };
-        Ok(first
+        Ok(initial
             .into_iter()
             .map(|index| (index, keeps_native(index)))
             .collect())
     }
 
-    /// Brings the selection of interfaces up to date with the services and the routes.
-    pub(crate) async fn select_interfaces(&mut self, snapshot: &Snapshot) -> Result<(), NetError> {
-        let (survey, network) = (&mut self.survey, &self.network);
-        let assigned = self.addresses.assigned();
-        if let Some(desired) = assigned {
-            let backends = &mut survey.backends;
+    /// Updates the set of interfaces to attach to from the current services and routes.
+    pub(crate) async fn select_interfaces(
+        &mut self,
+        snapshot: &NetworkSnapshot,
+    ) -> Result<(), NetError> {
+        let (netlink_cache, network) = (&mut self.netlink_cache, &self.network);
+        let desired_with_addresses = self.address_assigner.desired_with_addresses();
+        if let Some(desired_with_addresses) = desired_with_addresses {
+            let backends = &mut netlink_cache.backend_routes;
             backends
-                .update(&desired.services, &self.options.node, network)
+                .look_up_new_endpoints(
+                    &desired_with_addresses.services,
+                    &self.options.node_name,
+                    network,
+                )
                 .await?;
         } else {
-            // The source is invalid, and the previous agent's backends stay in force.
-            let backends = self.in_force.image.backends.values();
+            // The source has never been valid, so use the backends that the previous agent left in
+            // the maps.
+            let backends = self.applied.map_image.backends.values();
             let remote = backends.filter(|backend| backend.mode() == Mode::Nat);
             let remote = remote.map(|backend| backend.addr.to_ip()).collect();
-            survey.backends.insert(remote, true, network).await?;
-            let announceable = announceable(&self.datapath);
-            survey.backends.frontends.extend(announceable);
+            netlink_cache
+                .backend_routes
+                .add_backends(remote, true, network)
+                .await?;
+            let announceable = announceable_vips(&self.datapath);
+            netlink_cache
+                .backend_routes
+                .frontend_ips
+                .extend(announceable);
         }
 
-        let unknown = Node::default();
-        let node = assigned.and_then(|desired| desired.nodes.get(&self.options.node));
-        let node = node.unwrap_or(&unknown);
-        let selects = |selectors: &[Selector]| {
-            selectors.is_empty() || selectors.iter().any(|one| one.matches(&node.labels))
+        let default_node = Node::default();
+        let node =
+            desired_with_addresses.and_then(|desired| desired.nodes.get(&self.options.node_name));
+        let node = node.unwrap_or(&default_node);
+        let selects_this_node = |selectors: &[Selector]| {
+            selectors.is_empty()
+                || selectors
+                    .iter()
+                    .any(|selector| selector.matches(&node.labels))
         };
         let mut bgp_interfaces = BTreeSet::new();
-        let routers = assigned.iter().flat_map(|desired| desired.routers.values());
-        for router in routers.filter(|router| selects(&router.node_selectors)) {
-            if let Some(name) = &router.interface {
+        let bgp_peers = desired_with_addresses
+            .iter()
+            .flat_map(|desired| desired.bgp_peers.values());
+        for peer in bgp_peers.filter(|peer| selects_this_node(&peer.node_selectors)) {
+            if let Some(name) = &peer.interface {
                 let link = snapshot.links.values().find(|link| link.name == *name);
                 bgp_interfaces.extend(link.map(|link| link.index));
-            } else if router.vrf.is_none() {
-                let route = survey.nodes.to(network, router.address.ip()).await?;
-                bgp_interfaces.extend(route.egress);
+            } else if peer.vrf.is_none() {
+                let route = netlink_cache
+                    .routes_to_peers
+                    .get_or_lookup(network, peer.address.ip())
+                    .await?;
+                bgp_interfaces.extend(route.egress_ifindex);
             }
         }
-        let advertised = assigned
+        let advertised = desired_with_addresses
             .iter()
-            .flat_map(|desired| desired.advertisements.values())
-            .filter(|advertisement| selects(&advertisement.node_selectors))
+            .flat_map(|desired| desired.l2_advertisements.values())
+            .filter(|advertisement| selects_this_node(&advertisement.node_selectors))
             .flat_map(|advertisement| advertisement.interfaces.iter().map(String::as_str));
 
-        let defaults = survey.defaults(network).await?;
-        let evidence = Evidence {
-            defaults: &defaults,
-            backends: &survey.backends,
+        let defaults = netlink_cache.default_route_interfaces(network).await?;
+        let inputs = DiscoveryInputs {
+            default_route_interfaces: &defaults,
+            backend_routes: &netlink_cache.backend_routes,
             node_addresses: node.addresses.clone(),
             bgp_interfaces,
-            advertised: advertised.collect(),
+            l2_advertised_interfaces: advertised.collect(),
         };
         self.links
-            .select(&self.options.interfaces, snapshot, &evidence);
+            .update_selection(&self.options.interfaces, snapshot, &inputs);
         Ok(())
     }
 
-    /// Keeps new flows away from backends that none of the `attached` interfaces leads to.
-    pub(crate) fn exclude_unreachable(&self, desired: &mut Desired, attached: &BTreeSet<u32>) {
-        let peers = &self.peers;
+    /// Marks endpoints as unhealthy if none of the `attached` interfaces leads to them, so that
+    /// they get no new flows.
+    pub(crate) fn exclude_unreachable_backends(
+        &self,
+        effective_desired: &mut DesiredState,
+        attached: &BTreeSet<u32>,
+    ) {
+        let peers = &self.forwarding_peers;
         let is_dsr_peer = |node: &str| {
-            peers.tunnels.contains_key(node) || peers.addresses().any(|(name, _)| name == node)
+            peers.gue_tunnels.contains_key(node)
+                || peers.on_link_addresses().any(|(name, _)| name == node)
         };
-        self.survey.backends.exclude_unreachable(
-            desired,
-            &self.options.node,
-            attached,
-            is_dsr_peer,
-        );
+        self.netlink_cache
+            .backend_routes
+            .exclude_unreachable_backends(
+                effective_desired,
+                &self.options.node_name,
+                attached,
+                is_dsr_peer,
+            );
     }
 }

@@ -1,4 +1,13 @@
-//! From what is wanted to what is in force: source → addresses → health → maps → claims.
+//! The reconcile pipeline, from the source's configuration to the BPF maps and the VIP
+//! announcements.
+//!
+//! The desired state has one type but passes through five stages, which fields and variables name:
+//!
+//! - `desired_from_source`: as read from files, flags or the Kubernetes API.
+//! - `desired_with_network_facts`: with unusable addresses, IPv6 prefixes and DHCP leases added.
+//! - `desired_with_addresses`: with pool addresses assigned to LoadBalancer Services.
+//! - `effective_desired`: with unhealthy, drained and unreachable backends excluded from new flows.
+//! - `applied_desired` (the field `applied.desired`): the effective state last written to the maps.
 
 mod announce;
 mod attach;
@@ -9,358 +18,444 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
-use lb_common::AddressUse;
-use lb_model::{Desired, Learned, Service, Surroundings};
+use lb_common::AddressRoles;
+use lb_model::{DesiredState, DynamicAddresses, NodeFacts, Service};
 use lb_node::{
     datapath::heap,
-    net::{Snapshot, is_local_endpoint},
+    net::{NetworkSnapshot, is_local_endpoint},
 };
-use lb_source::{News, Outcome, Source};
+use lb_source::{LoadResult, Source, SourceUpdate};
 
 use super::{
     address::{dhcp, prefixes},
     drain,
     host::{links, stale_sockets},
-    preflight::refused,
-    state::State,
+    preflight::invalid_source_error,
+    state::AgentState,
 };
-use crate::health::{self, Observation};
+use crate::health::{self, CheckResult};
 
-/// What stays where a source is refused before any was valid.
-const INHERITED: &str = "what an earlier agent left";
+/// Describes, in log messages, the configuration that stays active if the source has never been
+/// valid.
+const INHERITED_CONFIG_DESCRIPTION: &str = "the previous agent's configuration";
 
-impl State {
-    /// Brings the kernel up: fills the maps, then attaches, then claims.
+impl AgentState {
+    /// Brings up the datapath: fills the maps, then attaches the programs, then claims VIPs.
     ///
     /// # Errors
-    /// Where the source is refused and no earlier agent has left anything in force, or
-    /// where an interface cannot be attached to.
-    pub(crate) async fn start(&mut self, first: Outcome) -> anyhow::Result<()> {
-        let snapshot = self.survey.snapshot(&self.network).await?;
-        self.learn_networks(&snapshot);
-        let inherited = !self.in_force.image.services.is_empty();
-        match first {
-            // What an object was before its mistake, only the kernel knows now.
-            Ok(loaded) if inherited && loaded.problems().next().is_some() => {
-                self.wanted.refuse(loaded.problems(), INHERITED);
+    ///
+    /// Fails if the source is invalid or cannot be applied and no previous agent has left a
+    /// configuration in the maps, or if attaching to an uplink fails.
+    pub(crate) async fn start_datapath(&mut self, first_outcome: LoadResult) -> anyhow::Result<()> {
+        let snapshot = self.netlink_cache.snapshot(&self.network).await?;
+        self.update_host_networks(&snapshot);
+        let has_inherited_config = !self.applied.map_image.services.is_empty();
+        match first_outcome {
+            // Only the maps still hold the last valid version of an invalid object, so leave them
+            // unchanged.
+            Ok(loaded) if has_inherited_config && loaded.file_errors().next().is_some() => {
+                self.source_state
+                    .reject_update(loaded.file_errors(), INHERITED_CONFIG_DESCRIPTION);
             }
             Ok(loaded) => {
-                self.wanted.note(&loaded);
-                self.want(loaded.desired);
+                self.source_state.record_diagnostics(&loaded);
+                self.set_desired_from_source(loaded.desired);
             }
-            Err(rejected) if inherited => self.wanted.refuse(&rejected.problems, INHERITED),
-            Err(rejected) => return Err(refused(&rejected)),
+            Err(rejected) if has_inherited_config => self
+                .source_state
+                .reject_update(&rejected.problems, INHERITED_CONFIG_DESCRIPTION),
+            Err(rejected) => return Err(invalid_source_error(&rejected)),
         }
-        let interfaces = self.select_first_interfaces(&snapshot).await?;
-        if let Err(error) = self.put_in_force(&snapshot, &interfaces).await {
-            if !inherited {
+        let interfaces = self.select_interfaces_at_startup(&snapshot).await?;
+        if let Err(error) = self.apply_desired_to_maps(&snapshot, &interfaces).await {
+            if !has_inherited_config {
                 return Err(error);
             }
-            self.warnings.fail(format!("{error:#}"));
+            self.warnings.record_startup_failure(format!("{error:#}"));
         }
-        let failures = self.attach(&snapshot).into_iter();
-        let failures = failures.filter_map(|failure| failure.is_fatal.then_some(failure.text));
+        let failures = self.sync_attachments(&snapshot).into_iter();
+        let failures = failures.filter_map(|failure| failure.is_fatal.then_some(failure.message));
         let failures: Vec<String> = failures.collect();
         anyhow::ensure!(failures.is_empty(), failures.join("\n"));
         self.datapath
-            .attach_sockets(self.options.cgroup.as_deref())?;
-        self.datapath.remove_other_versions()?;
-        // Nobody listens to its changes yet.
-        self.survey.forget();
+            .attach_socket_programs(self.options.cgroup.as_deref())?;
+        self.datapath.remove_maps_of_other_abi_versions()?;
+        // Drop the cache, because netlink change events are not being processed yet.
+        self.netlink_cache.invalidate();
         self.reconcile().await;
         let attached = self.links.attachments.values();
-        let attached = attached.map(|it| format!("{} ({} XDP)", it.interface, it.xdp()));
+        let attached = attached.map(|attachment| {
+            format!(
+                "{} ({} XDP)",
+                attachment.interface,
+                attachment.xdp_mode_name()
+            )
+        });
         tracing::info!(
             "ready: {} service ports, {} backends on {}",
-            self.in_force.image.service_count(),
-            self.in_force.image.backends.len(),
+            self.applied.map_image.service_count(),
+            self.applied.map_image.backends.len(),
             attached.collect::<Vec<_>>().join(", ")
         );
-        // At once: loading left most of it.
-        heap::give_back();
+        // Trim the heap right away, because loading the programs left most of the freed memory.
+        heap::trim_heap();
         Ok(())
     }
 
-    /// Takes over what the source says now, or remembers why not.
-    pub(crate) async fn source_changed(&mut self, news: News<Outcome>) {
-        match news.what {
-            Ok(loaded) if self.wanted.desired.is_none() && loaded.problems().next().is_some() => {
-                self.wanted.refuse(loaded.problems(), INHERITED);
+    /// Applies an update from the source, or records the errors for which it is rejected.
+    pub(crate) async fn on_source_update(&mut self, update: SourceUpdate<LoadResult>) {
+        match update.value {
+            Ok(loaded)
+                if self.source_state.desired_with_network_facts.is_none()
+                    && loaded.file_errors().next().is_some() =>
+            {
+                self.source_state
+                    .reject_update(loaded.file_errors(), INHERITED_CONFIG_DESCRIPTION);
             }
             Ok(loaded) => {
-                self.wanted.hear(news.since);
-                self.wanted.note(&loaded);
-                self.want(loaded.desired);
+                self.source_state.mark_change_pending(update.detected_at);
+                self.source_state.record_diagnostics(&loaded);
+                self.set_desired_from_source(loaded.desired);
                 self.reconcile().await;
             }
             Err(rejected) => {
                 let problems = &rejected.problems;
-                self.wanted.refuse(problems, "the last valid state");
+                self.source_state
+                    .reject_update(problems, "the last valid state");
             }
         }
     }
 
-    fn want(&mut self, mut desired: Desired) {
-        self.mark(&mut desired);
-        let before = self.wanted.desired.as_ref();
-        let changes = before.and_then(|before| desired.endpoint_changes(before));
-        let checked = |it: &[(_, &Service, _)]| it.iter().any(|it| it.1.health_check.is_some());
-        if changes.is_none_or(|it| checked(&it)) {
+    /// Stores a new desired state from the source, adds the network facts, and updates the health
+    /// checks, gossip seeds and address assignments.
+    fn set_desired_from_source(&mut self, mut desired_from_source: DesiredState) {
+        self.add_network_facts(&mut desired_from_source);
+        let previous = self.source_state.desired_with_network_facts.as_ref();
+        let changes = previous.and_then(|previous| desired_from_source.endpoint_changes(previous));
+        let affects_health_checks = |changes: &[(_, &Service, _)]| {
+            changes.iter().any(|change| change.1.health_check.is_some())
+        };
+        if changes.is_none_or(|changes| affects_health_checks(&changes)) {
             let state_dir = &self.options.state_dir;
-            self.health.follow(&desired, &mut self.memory, state_dir);
+            self.backend_health
+                .sync_checks(&desired_from_source, &mut self.persisted, state_dir);
         }
-        self.wanted.desired = Some(desired);
-        self.cluster.seek(&self.wanted);
-        self.assign();
+        self.source_state.desired_with_network_facts = Some(desired_from_source);
+        self.gossip.update_seeds(&self.source_state);
+        self.assign_addresses();
     }
 
-    /// Gives addresses to those that are wanted.
-    pub(crate) fn assign(&mut self) {
-        self.addresses.assign(
-            &self.wanted,
-            &self.cluster,
-            &mut self.memory,
+    /// Assigns pool addresses to the source's LoadBalancer Services.
+    pub(crate) fn assign_addresses(&mut self) {
+        self.address_assigner.assign_addresses(
+            &self.source_state,
+            &self.gossip,
+            &mut self.persisted,
             &self.options.state_dir,
         );
     }
 
-    /// Gives other addresses to those whose own turn out to be none. True where anything has changed.
-    pub(crate) fn reconsider(&mut self) -> bool {
-        let mut wanted = self.wanted.desired.take();
-        let changed = wanted.as_mut().is_some_and(|it| self.mark(it));
-        self.wanted.desired = wanted;
+    /// Updates the network facts (unusable addresses, IPv6 prefixes and DHCP leases) in the desired
+    /// state, and reassigns addresses if they changed. Returns whether they did.
+    pub(crate) fn reassign_if_network_facts_changed(&mut self) -> bool {
+        let mut desired_with_network_facts = self.source_state.desired_with_network_facts.take();
+        let changed = desired_with_network_facts
+            .as_mut()
+            .is_some_and(|desired| self.add_network_facts(desired));
+        self.source_state.desired_with_network_facts = desired_with_network_facts;
         if changed {
-            self.assign();
+            self.assign_addresses();
         }
         changed
     }
 
-    /// Writes into what is wanted what the nodes know of their network. True where that is new.
-    fn mark(&mut self, desired: &mut Desired) -> bool {
-        if self.addresses.assignment.is_some() {
-            self.leases.hear(&self.cluster, &self.addresses.lessees);
+    /// Stores in the desired state the facts that the nodes have learned from the network: IPv6
+    /// prefixes, DHCP leases and unusable addresses. Returns whether any of them changed.
+    fn add_network_facts(&mut self, desired_with_network_facts: &mut DesiredState) -> bool {
+        if self.address_assigner.assignment.is_some() {
+            self.dhcp_leases
+                .merge_gossiped_records(&self.gossip, &self.address_assigner.dhcp_clients);
         }
-        if self.memory.leases != self.leases.records {
-            self.memory.leases.clone_from(&self.leases.records);
-            self.addresses.save(&self.memory, &self.options.state_dir);
+        if self.persisted.dhcp_leases != self.dhcp_leases.records_by_client {
+            self.persisted
+                .dhcp_leases
+                .clone_from(&self.dhcp_leases.records_by_client);
+            self.address_assigner
+                .save_state_file(&self.persisted, &self.options.state_dir);
         }
-        let own = prefixes::named(&self.prefixes, desired);
-        let theirs = self.cluster.others().map(|(_, it)| &it.words.prefixes);
-        let leases = self.leases.records.iter();
-        let learned = Learned {
-            prefixes: prefixes::merge(theirs.chain([&own])),
+        let local_prefixes = prefixes::prefixes_of_pool_interfaces(
+            &self.local_ipv6_prefixes,
+            desired_with_network_facts,
+        );
+        let remote_prefixes = self
+            .gossip
+            .other_members()
+            .map(|(_, member)| &member.state.prefixes);
+        let leases = self.dhcp_leases.records_by_client.iter();
+        let learned = DynamicAddresses {
+            prefixes: prefixes::merge_prefixes(remote_prefixes.chain([&local_prefixes])),
             leases: leases
-                .map(|(name, it)| (name.clone(), it.outcome()))
+                .map(|(name, lease)| (name.clone(), lease.address_or_reason()))
                 .collect(),
         };
-        let news = std::mem::replace(&mut desired.learned, learned) != desired.learned;
-        self.acd.mark_unusable(desired, &self.cluster) || news
+        let learned_changed =
+            std::mem::replace(&mut desired_with_network_facts.dynamic_addresses, learned)
+                != desired_with_network_facts.dynamic_addresses;
+        self.conflict_detector
+            .set_unusable_addresses(desired_with_network_facts, &self.gossip)
+            || learned_changed
     }
 
-    /// Goes by what a DHCP server has answered.
-    pub(crate) async fn leased(&mut self, outcome: dhcp::Outcome) {
-        self.leases.note(outcome);
-        self.tend_leases().await;
+    /// Handles the result of a DHCP exchange, and applies any resulting address change.
+    pub(crate) async fn on_dhcp_result(&mut self, outcome: dhcp::DhcpExchangeResult) {
+        self.dhcp_leases.record_exchange_result(outcome);
+        self.maintain_dhcp_leases().await;
     }
 
-    async fn tend_leases(&mut self) {
-        if let Some(desired) = &self.wanted.desired {
-            self.leases
-                .tend(&self.addresses.lessees, desired, &self.cluster, &self.links);
+    async fn maintain_dhcp_leases(&mut self) {
+        if let Some(desired_with_network_facts) = &self.source_state.desired_with_network_facts {
+            self.dhcp_leases.maintain_leases(
+                &self.address_assigner.dhcp_clients,
+                desired_with_network_facts,
+                &self.gossip,
+                &self.links,
+            );
         }
-        if self.memory.leases != self.leases.records {
-            match self.reconsider() {
+        if self.persisted.dhcp_leases != self.dhcp_leases.records_by_client {
+            match self.reassign_if_network_facts_changed() {
                 true => self.reconcile().await,
-                false => self.speak(),
+                false => self.publish_gossip_state(),
             }
         }
     }
 
-    fn learn_networks(&mut self, snapshot: &Snapshot) {
-        self.prefixes = snapshot.prefixes();
-        self.acd.learn_networks(snapshot);
-        self.reconsider();
+    fn update_host_networks(&mut self, snapshot: &NetworkSnapshot) {
+        self.local_ipv6_prefixes = snapshot.ipv6_prefixes();
+        self.conflict_detector.update_host_networks(snapshot);
+        self.reassign_if_network_facts_changed();
     }
 
-    /// Takes over what health checks have found.
-    pub(crate) async fn observed(&mut self, found: Vec<Observation>) {
-        let (changed, known) = self.health.note(found);
+    /// Handles a batch of health check results, and reconciles if an endpoint's health changed.
+    pub(crate) async fn on_health_check_results(&mut self, observations: Vec<CheckResult>) {
+        let (changed, needs_save) = self.backend_health.record_results(observations);
         if changed {
             self.reconcile().await;
         }
-        if known {
+        if needs_save {
             let state_dir = &self.options.state_dir;
-            self.health.remember(&mut self.memory, state_dir);
+            self.backend_health
+                .save_health_states(&mut self.persisted, state_dir);
         }
     }
 
-    /// What the source wants, with the addresses that were given, less who is not healthy
-    /// or on a lost node, and whom the operator has taken out.
-    pub(crate) fn effective(&self, attached: &BTreeSet<u32>) -> Option<Desired> {
-        let mut desired = self.addresses.assigned()?.clone();
-        health::apply(&mut desired, &self.health.ledger);
-        self.cluster.without_lost(&mut desired);
-        drain::apply(&mut desired, &self.memory.drained);
-        self.exclude_unreachable(&mut desired, attached);
-        Some(desired)
+    /// Returns the effective desired state: the state with assigned addresses, in which backends
+    /// that are unhealthy, drained, unreachable or on a failed node get no new flows. `None` until
+    /// the source has been valid once.
+    pub(crate) fn compute_effective_desired(
+        &self,
+        attached: &BTreeSet<u32>,
+    ) -> Option<DesiredState> {
+        let mut effective_desired = self.address_assigner.desired_with_addresses()?.clone();
+        health::mark_unhealthy_endpoints(&mut effective_desired, &self.backend_health.tracker);
+        self.gossip
+            .exclude_endpoints_on_down_nodes(&mut effective_desired);
+        drain::zero_drained_weights(&mut effective_desired, &self.persisted.drained_backends);
+        self.exclude_unreachable_backends(&mut effective_desired, attached);
+        Some(effective_desired)
     }
 
-    /// What a clock's tick is for: what failed is tried again, and attachments that
-    /// somebody took away are noticed.
-    pub(crate) async fn tick(&mut self) {
-        self.vouch();
-        self.healthz
-            .tell(self.wanted.is_leaving(&self.options.node));
-        if let Err(error) = self.datapath.settle() {
+    /// Performs the agent's periodic work: renews deadlines and leases, runs checks that are due,
+    /// retries failed steps and restores attachments that another process has removed.
+    pub(crate) async fn on_tick(&mut self) {
+        self.renew_arp_deadline();
+        self.healthz_server
+            .record_heartbeat(self.source_state.is_node_leaving(&self.options.node_name));
+        if let Err(error) = self.datapath.process_timers() {
             tracing::warn!("ending drain windows failed, and will be tried again: {error}");
         }
-        self.addresses.retry(&self.memory, &self.options.state_dir);
-        self.tend_leases().await;
-        // What nobody announces is told after a while.
-        self.tell_announced();
-        self.in_force.give_memory_back();
-        let detached = self.links.forget_detached(&self.datapath);
-        let news = self.prove_in_turn();
-        // Nobody came for so long that this node gives addresses out alone.
-        let gives = self.addresses.waits && self.gives_addresses();
-        if gives {
-            self.assign();
+        self.address_assigner
+            .retry_failed_save(&self.persisted, &self.options.state_dir);
+        self.maintain_dhcp_leases().await;
+        // A VIP without an owner is reported only after a delay, so publish the status on every
+        // tick.
+        self.publish_kubernetes_status();
+        self.applied.trim_heap_if_idle();
+        let detached = self.links.forget_removed_attachments(&self.datapath);
+        let dry_run_changed = self.run_next_dry_run_checks();
+        // This node may have waited long enough for the other nodes, and may now allocate addresses
+        // alone.
+        let became_allocator =
+            self.address_assigner.is_waiting_for_allocator && self.is_address_allocator();
+        if became_allocator {
+            self.assign_addresses();
         }
-        let attached = self.links.attached();
-        self.peers
-            .use_next_hops(&self.datapath, &attached, &self.network)
+        let attached = self.links.attached_interfaces();
+        self.forwarding_peers
+            .refresh_next_hop_neighbours(&self.datapath, &attached, &self.network)
             .await;
-        // What failed is asked again by the reconcile, which tells it.
-        let silent = self.keep_peers().await.unwrap_or(true);
-        self.travel().await;
-        if self.pods.are_due() {
-            self.follow_pods().await;
+        // An error triggers a reconcile, which repeats the request and reports the error.
+        let peers_changed = self.sync_peer_neighbours().await.unwrap_or(true);
+        self.start_path_probes_if_due().await;
+        if self.pod_veths.is_scan_due() {
+            self.sync_pod_veths().await;
         }
-        let failed = self.in_force.may_have_room() || !self.warnings.failures.is_empty();
-        if gives || silent || failed || detached || self.warnings.is_due() {
+        let needs_retry = self.applied.invalidate_if_capacity_retry_due()
+            || !self.warnings.reconcile_failures.is_empty();
+        if became_allocator
+            || peers_changed
+            || needs_retry
+            || detached
+            || self.warnings.is_check_due()
+        {
             self.reconcile().await;
-        } else if news || self.ownership.awaits() || self.acd.is_due(&self.announcer) {
-            self.claim();
+        } else if dry_run_changed
+            || self.election.has_disputes()
+            || self.conflict_detector.needs_recheck(&self.announcer)
+        {
+            self.reconcile_announcements();
         }
     }
 
-    /// Brings attachments, maps and claims to what is wanted. What cannot be done is
-    /// logged once, shown in the status and tried again; the rest goes on.
+    /// Updates the attachments, maps and announcements to match the desired state. A failed step is
+    /// logged once, shown in `naru status` and retried, and does not prevent the announcements from
+    /// being updated.
     pub(crate) async fn reconcile(&mut self) {
-        let before = std::mem::take(&mut self.warnings.failures);
-        if let Err(error) = self.try_reconcile().await {
-            self.warnings.failures.push(format!("{error:#}"));
-            let effective = self.effective(&self.links.attached());
-            let in_force = effective.as_ref() == Some(&self.in_force.desired);
-            self.wanted.status.current &= in_force;
+        let previous_failures = std::mem::take(&mut self.warnings.reconcile_failures);
+        if let Err(error) = self.reconcile_datapath().await {
+            self.warnings.reconcile_failures.push(format!("{error:#}"));
+            let effective_desired =
+                self.compute_effective_desired(&self.links.attached_interfaces());
+            let is_applied = effective_desired.as_ref() == Some(&self.applied.desired);
+            self.source_state.status.is_current &= is_applied;
         }
-        if let Some((desired, surroundings)) = self.in_force.fitting() {
-            let failures = self.probes.serve(desired, surroundings);
-            self.warnings.failures.extend(failures);
+        if let Some((applied_desired, node_facts)) = self.applied.admitted_inputs() {
+            let failures = self
+                .health_check_node_ports
+                .sync_servers(applied_desired, node_facts);
+            self.warnings.reconcile_failures.extend(failures);
         }
-        self.claim();
-        let failures = self.warnings.failures.iter();
-        for failure in failures.filter(|it| !before.contains(it)) {
+        self.reconcile_announcements();
+        let failures = self.warnings.reconcile_failures.iter();
+        for failure in failures.filter(|failure| !previous_failures.contains(failure)) {
             tracing::error!("{failure}; trying again");
         }
     }
 
-    async fn try_reconcile(&mut self) -> anyhow::Result<()> {
-        let snapshot = self.survey.snapshot(&self.network).await?;
-        let before = self.links.follow(&snapshot);
-        self.acd.follow_links(&before, &self.links.all);
-        self.learn_networks(&snapshot);
+    async fn reconcile_datapath(&mut self) -> anyhow::Result<()> {
+        let snapshot = self.netlink_cache.snapshot(&self.network).await?;
+        let previous_links = self.links.update_from_snapshot(&snapshot);
+        self.conflict_detector
+            .invalidate_changed_links(&previous_links, &self.links.by_index);
+        self.update_host_networks(&snapshot);
         self.select_interfaces(&snapshot).await?;
-        let failures = self.attach(&snapshot).into_iter();
+        let failures = self.sync_attachments(&snapshot).into_iter();
         self.warnings
-            .failures
-            .extend(failures.map(|failure| failure.text));
-        self.follow_pods().await;
-        if self.cluster.view.is_deserted() && self.links.has_regained(&before) {
-            self.cluster.listen_again();
+            .reconcile_failures
+            .extend(failures.map(|failure| failure.message));
+        self.sync_pod_veths().await;
+        if self.gossip.view.is_isolated() && self.links.has_regained_carrier(&previous_links) {
+            self.gossip.restart_listening_period();
         }
         let attached = self.links.attachments.values();
-        let attached = attached.map(|it| (it.ifindex, it.native)).collect();
-        self.put_in_force(&snapshot, &attached).await?;
-        self.follow_rules().await?;
-        let kept = self.survey.kept.as_ref();
-        if self.peers.are_others_than(kept, &self.cluster) {
-            match self.keep_peers().await {
-                Ok(true) => self.put_in_force(&snapshot, &attached).await?,
+        let attached = attached
+            .map(|attachment| (attachment.ifindex, attachment.native))
+            .collect();
+        self.apply_desired_to_maps(&snapshot, &attached).await?;
+        self.sync_source_routing().await?;
+        let managed_neighbours = self.netlink_cache.managed_neighbours.as_ref();
+        if self
+            .forwarding_peers
+            .managed_neighbours_changed(managed_neighbours, &self.gossip)
+        {
+            match self.sync_peer_neighbours().await {
+                Ok(true) => self.apply_desired_to_maps(&snapshot, &attached).await?,
                 Ok(false) => {}
-                Err(error) => self.warnings.failures.push(format!(
-                    "{error}; until then no packets are handed over to that node"
+                Err(error) => self.warnings.reconcile_failures.push(format!(
+                    "{error}; until then no packets are forwarded to that node by DSR"
                 )),
             }
         }
         Ok(())
     }
 
-    /// Has answers follow routing rules for the addresses that they come from.
-    async fn follow_rules(&mut self) -> anyhow::Result<()> {
-        let ruled = self.network.ruled_sources().await?;
+    /// Makes the datapath route replies by their source address if a policy routing rule matches a
+    /// VIP as the source.
+    async fn sync_source_routing(&mut self) -> anyhow::Result<()> {
+        let rule_sources = self.network.rule_source_prefixes().await?;
         let mut frontends = self.datapath.addresses();
-        let ruled = frontends.any(|(addr, usage)| {
+        let has_rule_for_vip = frontends.any(|(addr, usage)| {
             let ip = addr.to_ip();
-            usage.contains(AddressUse::VIP) && ruled.iter().any(|it| it.contains(&ip))
+            usage.contains(AddressRoles::VIP)
+                && rule_sources.iter().any(|network| network.contains(&ip))
         });
-        self.datapath.route_by_source(ruled);
+        self.datapath.set_route_replies_by_vip(has_rule_for_vip);
         Ok(())
     }
 
-    async fn follow_pods(&mut self) {
-        self.pods
-            .follow(&self.links, &self.network, &mut self.datapath)
+    async fn sync_pod_veths(&mut self) {
+        self.pod_veths
+            .sync_attachments(&self.links, &self.network, &mut self.datapath)
             .await;
     }
 
-    fn attach(&mut self, snapshot: &Snapshot) -> Vec<links::Failure> {
+    fn sync_attachments(&mut self, snapshot: &NetworkSnapshot) -> Vec<links::AttachFailure> {
         self.links
-            .attach(&self.options, &mut self.datapath, snapshot)
+            .sync_attachments(&self.options, &mut self.datapath, snapshot)
     }
 
-    async fn keep_peers(&mut self) -> Result<bool, lb_node::net::NetError> {
-        let (cluster, survey) = (&mut self.cluster, &mut self.survey);
-        self.peers.keep(cluster, survey, &self.network).await
+    async fn sync_peer_neighbours(&mut self) -> Result<bool, lb_node::net::NetError> {
+        let (gossip, netlink_cache) = (&mut self.gossip, &mut self.netlink_cache);
+        self.forwarding_peers
+            .sync_managed_neighbours(gossip, netlink_cache, &self.network)
+            .await
     }
 
-    /// Has the maps hold what is wanted, on these interfaces: by index, and whether XDP runs in the
-    /// driver there.
-    async fn put_in_force(
+    /// Compiles the effective desired state and writes it to the BPF maps. `attached` maps the
+    /// index of each attached interface to whether it runs native XDP.
+    async fn apply_desired_to_maps(
         &mut self,
-        snapshot: &Snapshot,
+        snapshot: &NetworkSnapshot,
         attached: &BTreeMap<u32, bool>,
     ) -> anyhow::Result<()> {
-        let surroundings = self.surroundings(snapshot, attached).await?;
+        let node_facts = self.collect_node_facts(snapshot, attached).await?;
         let attached: BTreeSet<u32> = attached.keys().copied().collect();
-        let client_facing = self.links.uplinks_first(&attached);
-        let links = client_facing.iter().filter_map(|it| snapshot.links.get(it));
-        let least = links.map(|it| it.mtu).min();
-        let least = least.filter(|_| self.peers.has_far());
-        self.datapath.limit_segments(least);
-        self.routers.addresses = snapshot.reached(client_facing.into_iter());
-        self.routers.vrfs = snapshot.vrfs();
-        let Some(effective) = self.effective(&attached) else {
+        let client_facing = self.links.client_facing_with_uplinks_first(&attached);
+        let links = client_facing
+            .iter()
+            .filter_map(|index| snapshot.links.get(index));
+        let min_mtu = links.map(|link| link.mtu).min();
+        let tunnel_mtu = min_mtu.filter(|_| self.forwarding_peers.has_tunneled_peers());
+        self.datapath.set_mss_clamp(tunnel_mtu);
+        self.bgp.local_addresses = snapshot.preferred_addresses(client_facing.into_iter());
+        self.bgp.local_addresses_by_vrf = snapshot.vrf_addresses();
+        let Some(effective_desired) = self.compute_effective_desired(&attached) else {
             let devices = self
-                .in_force
-                .refresh_devices(&surroundings, &mut self.datapath);
+                .applied
+                .refresh_devices(&node_facts, &mut self.datapath);
             return Ok(devices?);
         };
-        let in_force = &mut self.in_force;
-        let endpoints_alone = in_force.differs_by_endpoints(&effective, &surroundings);
-        if !in_force.is(&effective, &surroundings) {
-            // A cluster has many authors: one who wants too much is no reason to refuse the others.
-            let all = !matches!(self.options.source, Source::Cluster(_));
-            in_force.put(effective, surroundings, all, &mut self.datapath)?;
-            stale_sockets::free(&mut self.datapath);
+        let applied = &mut self.applied;
+        let only_endpoints_changed =
+            applied.differs_only_in_endpoints(&effective_desired, &node_facts);
+        if !applied.is_up_to_date(&effective_desired, &node_facts) {
+            // A Kubernetes cluster has many users, so one Service that exceeds the maps' capacity
+            // must not block the others.
+            let all_or_nothing = !matches!(self.options.source, Source::Cluster(_));
+            applied.compile_and_apply(
+                effective_desired,
+                node_facts,
+                all_or_nothing,
+                &mut self.datapath,
+            )?;
+            stale_sockets::destroy_stale_udp_sockets(&mut self.datapath);
         }
-        self.wanted.is_in_force();
-        if !(endpoints_alone && self.warnings.puts_off()) {
-            let routes = (&self.links, &self.survey.backends);
-            self.warnings.look(
+        self.source_state.mark_applied();
+        if !(only_endpoints_changed && self.warnings.defer_check_if_recent()) {
+            let routes = (&self.links, &self.netlink_cache.backend_routes);
+            self.warnings.check_misconfigurations(
                 &self.options,
-                &self.in_force,
-                &self.cluster,
+                &self.applied,
+                &self.gossip,
                 snapshot,
                 routes,
             );
@@ -368,43 +463,62 @@ impl State {
         Ok(())
     }
 
-    async fn surroundings(
+    /// Gathers the facts about this node that compiling needs: its interfaces, addresses, local
+    /// endpoints and peers.
+    async fn collect_node_facts(
         &mut self,
-        snapshot: &Snapshot,
+        snapshot: &NetworkSnapshot,
         attached: &BTreeMap<u32, bool>,
-    ) -> anyhow::Result<Surroundings> {
+    ) -> anyhow::Result<NodeFacts> {
         let indices: BTreeSet<_> = attached.keys().copied().collect();
-        let survey = &mut self.survey;
-        let endpoints = self.wanted.unplaced();
-        survey.placed.look_up(&self.network, endpoints).await?;
-        let local = survey.placed.iter();
+        let netlink_cache = &mut self.netlink_cache;
+        let endpoints = self.source_state.endpoint_ips_without_node();
+        netlink_cache
+            .routes_to_endpoints_without_node
+            .sync_addresses(&self.network, endpoints)
+            .await?;
+        let local = netlink_cache.routes_to_endpoints_without_node.iter();
         let local = local.filter(|(_, route)| is_local_endpoint(route, &indices));
         let local = local.map(|(ip, _)| ip).collect();
-        let wanted = self.wanted.desired.as_ref();
-        // Frames are handed over, so there must be some.
-        let mut lans = indices;
-        lans.retain(|index| self.links.faces_clients(*index));
-        for it in self.links.attachments.values().filter(|it| it.ip) {
-            lans.remove(&it.ifindex);
+        let desired_with_network_facts = self.source_state.desired_with_network_facts.as_ref();
+        // Forwarding to an on-link peer rewrites the Ethernet header, so L3 interfaces do not
+        // qualify.
+        let mut ethernet_interfaces = indices;
+        ethernet_interfaces.retain(|index| self.links.is_client_facing(*index));
+        for attachment in self
+            .links
+            .attachments
+            .values()
+            .filter(|attachment| attachment.is_l3)
+        {
+            ethernet_interfaces.remove(&attachment.ifindex);
         }
-        let own = &snapshot.host_addresses();
-        self.peers
-            .find(wanted, &self.cluster, (&lans, own), survey, &self.network)
+        let host_addresses = &snapshot.host_addresses();
+        self.forwarding_peers
+            .discover_peers(
+                desired_with_network_facts,
+                &self.gossip,
+                (&ethernet_interfaces, host_addresses),
+                netlink_cache,
+                &self.network,
+            )
             .await?;
         let options = &self.options;
-        let mut surroundings = snapshot.surroundings(&options.node, attached, local, &options.snat);
-        self.links.add_sources(&mut surroundings, options);
-        self.peers.describe(&mut surroundings);
-        surroundings.seed = options.datapath.seed;
-        surroundings.sockets = options.cgroup.is_some();
-        surroundings.shared = options.gossip.is_some();
-        let networks = &options.node_port_addresses;
-        surroundings.node_port_addresses = snapshot.global_addresses(networks);
+        let mut node_facts =
+            snapshot.build_node_facts(&options.node_name, attached, local, &options.snat);
+        self.links
+            .add_fallback_snat_addresses(&mut node_facts, options);
+        self.forwarding_peers.add_to_node_facts(&mut node_facts);
+        node_facts.maglev_seed = options.datapath.seed;
+        node_facts.socket_lb_enabled = options.cgroup.is_some();
+        node_facts.shares_vips = options.gossip.is_some();
+        let networks = &options.node_port_networks;
+        node_facts.node_port_addresses = snapshot.global_addresses(networks);
         let loopback: [IpAddr; 2] = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
-        let within = |ip: &IpAddr| networks.iter().any(|it| it.contains(ip));
+        let is_in_networks = |ip: &IpAddr| networks.iter().any(|network| network.contains(ip));
         let loopback = loopback.into_iter();
-        let loopback = loopback.filter(|ip| networks.is_empty() || within(ip));
-        surroundings.loopback = loopback.collect();
-        Ok(surroundings)
+        let loopback = loopback.filter(|ip| networks.is_empty() || is_in_networks(ip));
+        node_facts.node_port_loopback_addresses = loopback.collect();
+        Ok(node_facts)
     }
 }

@@ -1,100 +1,117 @@
-//! Rounds of trips, see [`crate::agent::selftest::path_probe`].
+//! Builds the packets for each round of path probes, sends them, and handles the results.
 
 use std::{net::IpAddr, sync::Arc};
 
 use lb_common::{Family, Mode, Protocol};
 use lb_node::{
-    datapath::Records,
+    datapath::FlowTables,
     net::Mac,
-    path_probe::{self, Outcome, Trip},
+    path_probe::{self, PathProbe, ProbeOutcome},
 };
 
-use crate::agent::state::State;
+use crate::agent::state::AgentState;
 
-impl State {
-    /// Begins a round of trips if it is time for one.
-    pub(crate) async fn travel(&mut self) {
-        let there = self.announceable();
-        if !self.trips.is_due(&there) {
+impl AgentState {
+    /// Starts a round of path probes on a blocking thread, if one is due.
+    pub(crate) async fn start_path_probes_if_due(&mut self) {
+        let announceable = self.announceable_vips();
+        if !self.path_prober.is_round_due(&announceable) {
             return;
         }
-        let turn = self.trips.next(&there);
-        let interfaces = self.links.client_facing();
-        // Who cannot be asked for stations is asked again.
-        let Ok(stations) = self.network.stations(&interfaces).await else {
+        let vips = self.path_prober.begin_round(&announceable);
+        let interfaces = self.links.client_facing_interfaces();
+        // If the neighbour table cannot be read, skip this round. A later round tries again.
+        let Ok(neighbours) = self.network.resolved_neighbours(&interfaces).await else {
             return;
         };
-        let trips = turn.into_iter().filter_map(|ip| {
-            let trip = self.trip(ip, &stations)?;
-            let ports = self.trips.ports();
+        let probes = vips.into_iter().filter_map(|ip| {
+            let probe = self.build_path_probe(ip, &neighbours)?;
+            let ports = self.path_prober.source_ports();
             Some(ports.map(move |port| {
                 (
                     ip,
-                    Trip {
-                        port,
-                        ..trip.clone()
+                    PathProbe {
+                        source_port: port,
+                        ..probe.clone()
                     },
                 )
             }))
         });
-        let trips: Vec<(IpAddr, Trip)> = trips.flatten().collect();
-        if trips.is_empty() {
+        let probes: Vec<(IpAddr, PathProbe)> = probes.flatten().collect();
+        if probes.is_empty() {
             return;
         }
-        let records = self.datapath.records();
-        let round = tokio::task::spawn_blocking(move || make(trips, &records));
-        self.trips.under_way = Some(round);
+        let flow_tables = self.datapath.flow_tables();
+        let round = tokio::task::spawn_blocking(move || send_path_probes(probes, &flow_tables));
+        self.path_prober.running_round = Some(round);
     }
 
-    /// A trip to a TCP service at this address, in the name of some station.
-    fn trip(&self, ip: IpAddr, stations: &[(u32, IpAddr, Mac)]) -> Option<Trip> {
-        let alone = self.peers.addresses().next().is_none();
-        let mut services = self.in_force.desired.services.values();
+    /// Builds a path probe for a TCP service on the VIP `ip`, with the address of one of the
+    /// `neighbours` as the client. Returns `None` if there is no suitable service or neighbour.
+    fn build_path_probe(&self, ip: IpAddr, neighbours: &[(u32, IpAddr, Mac)]) -> Option<PathProbe> {
+        let has_no_peers = self.forwarding_peers.on_link_addresses().next().is_none();
+        let mut services = self.applied.desired.services.values();
         let frontend = services.find_map(|service| {
             let mut frontends = service.frontends.iter();
-            let frontend = frontends.find(|it| it.addr.ip() == ip);
-            // What is handed over to a peer does not come back.
-            let returns = service.elsewhere != Mode::Dsr || alone;
-            frontend.filter(|it| it.protocol == Protocol::Tcp && service.is_served() && returns)
+            let frontend = frontends.find(|frontend| frontend.addr.ip() == ip);
+            // With DSR, the reply does not return through this node, so the probe could not see it.
+            let reply_returns_here = service.remote_mode != Mode::Dsr || has_no_peers;
+            frontend.filter(|frontend| {
+                frontend.protocol == Protocol::Tcp
+                    && service.has_usable_endpoint()
+                    && reply_returns_here
+            })
         })?;
         let is_client = |client: &IpAddr| Family::of(*client) == Family::of(ip) && *client != ip;
-        let interfaces: Vec<u32> = self.links.announcing(ip).map(|(_, index)| index).collect();
-        let clients = stations
+        let interfaces: Vec<u32> = self
+            .links
+            .interfaces_allowed_to_announce(ip)
+            .map(|(_, index)| index)
+            .collect();
+        let clients = neighbours
             .iter()
             .filter(|(index, client, _)| interfaces.contains(index) && is_client(client));
-        // In turn: a firewall may have something against a single one.
+        // Rotate through the neighbours, because a firewall may block one particular client.
         let count = clients.clone().count().max(1) as u64;
-        let turn = (self.trips.rounds % count) as usize;
-        let &(index, client, mac) = { clients }.nth(turn)?;
-        let link = self.links.all.get(&index)?;
-        Some(Trip {
+        let position = (self.path_prober.round_count % count) as usize;
+        let &(index, client, mac) = { clients }.nth(position)?;
+        let link = self.links.by_index.get(&index)?;
+        Some(PathProbe {
             interface: (index, link.name.clone(), link.mac?),
             client: (client, mac),
-            port: 1,
+            source_port: 1,
             frontend: frontend.addr,
         })
     }
 
-    /// Goes by how trips went.
-    pub(crate) fn travelled(&mut self, outcomes: Vec<(IpAddr, Outcome)>) {
-        let services = self.in_force.desired.services.values();
-        let backends = services.flat_map(|it| it.endpoints.keys().copied());
+    /// Records the results of a round of path probes, and updates the announcements if a VIP's
+    /// state changed.
+    pub(crate) fn on_path_probe_results(&mut self, outcomes: Vec<(IpAddr, ProbeOutcome)>) {
+        let services = self.applied.desired.services.values();
+        let backends = services.flat_map(|service| service.endpoints.keys().copied());
         let backends = backends.collect();
-        self.trips
-            .note(outcomes, &backends, &self.links, &self.options.interfaces);
-        if self.judge_self_tests() {
-            self.claim();
+        self.path_prober.record_round_results(
+            outcomes,
+            &backends,
+            &self.links,
+            &self.options.interfaces,
+        );
+        if self.evaluate_path_probes() {
+            self.reconcile_announcements();
         }
     }
 }
 
-fn make(trips: Vec<(IpAddr, Trip)>, records: &Arc<Records>) -> Vec<(IpAddr, Outcome)> {
-    let (addresses, trips): (Vec<IpAddr>, Vec<Trip>) = trips.into_iter().unzip();
-    match path_probe::make(&trips, records) {
+fn send_path_probes(
+    probes: Vec<(IpAddr, PathProbe)>,
+    flow_tables: &Arc<FlowTables>,
+) -> Vec<(IpAddr, ProbeOutcome)> {
+    let (addresses, probes): (Vec<IpAddr>, Vec<PathProbe>) = probes.into_iter().unzip();
+    match path_probe::run_probes(&probes, flow_tables) {
         Ok(outcomes) => addresses.into_iter().zip(outcomes).collect(),
         Err(error) => {
-            // An interface that has gone; the next round goes by another.
-            tracing::debug!("trying addresses as a client: {error}");
+            // The interface has probably disappeared. The next round uses another.
+            tracing::debug!("sending path probes: {error}");
             Vec::new()
         }
     }

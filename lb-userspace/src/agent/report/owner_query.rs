@@ -1,74 +1,91 @@
-//! Who announces which address, for the CLI.
+//! Answers CLI queries about VIP ownership and gossip membership.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
 use crate::{
-    agent::state::State,
-    control::{MemberStatus, Members, Owner},
-    election::{self, Nobody, Standing},
+    agent::state::AgentState,
+    control::{ElectionReport, GossipStatus, MemberStatus},
+    election::{self, MemberElectionState, NoOwnerReason},
 };
 
-impl State {
-    /// The election for one address among these nodes, or among those that are there.
-    pub(crate) fn owner(&self, ip: IpAddr, nodes: Option<&[String]>) -> Owner {
-        let there = self.ownership.members(&self.cluster);
-        let members: BTreeMap<String, Standing> = match nodes {
-            None => there,
+impl AgentState {
+    /// Runs the election for one VIP and explains the result, for `naru owner`. The candidates are
+    /// the given `nodes`, or the live members if `nodes` is `None`.
+    pub(crate) fn explain_vip_owner(&self, ip: IpAddr, nodes: Option<&[String]>) -> ElectionReport {
+        let live_members = self.election.member_election_states(&self.gossip);
+        let members: BTreeMap<String, MemberElectionState> = match nodes {
+            None => live_members,
             Some(nodes) => {
-                let standing = |name: &String| there.get(name).cloned().unwrap_or_default();
-                nodes.iter().map(|it| (it.clone(), standing(it))).collect()
+                let status_of = |name: &String| live_members.get(name).cloned().unwrap_or_default();
+                nodes
+                    .iter()
+                    .map(|name| (name.clone(), status_of(name)))
+                    .collect()
             }
         };
-        let announceable = self.announceable();
-        let ballot = self.ballot(&announceable);
-        let subject = ballot.subjects().remove(&ip);
-        let field = ballot.field(&members);
-        let mut owner = match &subject {
-            Some(subject) => {
-                let mut outcome = election::elect(subject, &field);
-                let mut told = ballot.assigned.iter().flat_map(|it| it.routes_of(ip));
-                if outcome.winner == Err(Nobody::NotAdvertised) && told.next().is_some() {
-                    outcome.winner = Err(Nobody::Routed);
+        let announceable = self.announceable_vips();
+        let inputs = self.local_election_inputs(&announceable);
+        let group = inputs.vip_groups().remove(&ip);
+        let context = inputs.election_context(&members);
+        let mut owner = match &group {
+            Some(group) => {
+                let mut outcome = election::elect_owner(group, &context);
+                let mut bgp_advertisements =
+                    inputs
+                        .desired_with_addresses
+                        .iter()
+                        .flat_map(|desired_with_addresses| {
+                            desired_with_addresses.bgp_advertisements_for(ip)
+                        });
+                if outcome.winner == Err(NoOwnerReason::NotAdvertised)
+                    && bgp_advertisements.next().is_some()
+                {
+                    outcome.winner = Err(NoOwnerReason::BgpOnly);
                 }
-                Owner::new(ip, Some(subject), &outcome)
+                ElectionReport::new(ip, Some(group), &outcome)
             }
-            None => Owner::new(
+            None => ElectionReport::new(
                 ip,
                 None,
-                &election::elect(&election::Subject::bare(ip), &field),
+                &election::elect_owner(&election::VipGroup::from_address(ip), &context),
             ),
         };
         if nodes.is_none() {
-            owner.is_seen();
-            if let Some((_, why)) = self.conflicts().find(|(address, _)| *address == ip) {
-                owner.explain(&self.options.node, why);
+            owner.clear_owner_unless_announcing();
+            if let Some((_, reason)) = self.address_conflicts().find(|(address, _)| *address == ip)
+            {
+                owner.explain_not_announcing(&self.options.node_name, reason);
             }
-            owner.add_missing(field.nodes.keys(), subject.as_ref().map_or(ip, |it| it.key));
+            owner.add_offline_nodes(
+                context.nodes.keys(),
+                group.as_ref().map_or(ip, |group| group.election_key),
+            );
         }
-        let reason = self.ownership.proofs.reason(ip);
-        let reason = reason.or_else(|| self.trips.why_dead(ip));
+        let reason = self.election.dry_run_checks.failure_reason(ip);
+        let reason = reason.or_else(|| self.path_prober.unreachable_reason(ip));
         let reason = reason
             .unwrap_or("all its backends are drained, unhealthy or gone; see `naru backends`");
-        owner.explain_withheld(&self.options.node, reason);
+        owner.explain_unavailable(&self.options.node_name, reason);
         owner
     }
 
-    /// Who is there, for the status; none for a node that is alone on purpose.
-    pub(crate) fn gossip_status(&self) -> Option<Members> {
-        let membership = self.cluster.membership.as_ref()?;
-        let view = &self.cluster.view;
+    /// Returns the gossip members and message counters for `naru status`. `None` if gossip is not
+    /// running, as on a standalone node.
+    pub(crate) fn gossip_status(&self) -> Option<GossipStatus> {
+        let membership = self.gossip.membership.as_ref()?;
+        let view = &self.gossip.view;
         let counters = membership.counters();
-        let standings = self.ownership.members(&self.cluster);
-        Some(Members {
+        let statuses = self.election.member_election_states(&self.gossip);
+        Some(GossipStatus {
             running: membership.is_running(),
-            settled: view.settled,
+            converged: view.converged,
             members: view
                 .members
                 .iter()
-                .map(|(name, it)| {
-                    // Of itself a node knows more than it tells others.
-                    let standing = standings.get(name).unwrap_or(&it.words.standing);
-                    (name.clone(), MemberStatus::new(it.address, standing))
+                .map(|(name, member)| {
+                    // For this node, the local status is more accurate than the gossiped one.
+                    let status = statuses.get(name).unwrap_or(&member.state.election);
+                    (name.clone(), MemberStatus::new(member.address, status))
                 })
                 .collect(),
             lost: view.lost.iter().cloned().collect(),

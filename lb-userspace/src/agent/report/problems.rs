@@ -1,40 +1,51 @@
-//! What keeps clients from being served: the first that `naru status` shows.
+//! Collects the warnings and the client-affecting problems that `naru status` shows.
 
 use std::net::IpAddr;
 
 use lb_model::{Service, ServiceName};
 
 use crate::{
-    agent::state::State,
-    control::{Trouble, TroubleKind},
+    agent::state::AgentState,
+    control::{Problem, ProblemKind},
 };
 
-/// So many backends of a service are named at most, with what is wrong.
-const NAMED: usize = 3;
+/// Maximum number of backends listed in the message about a service that has no usable backend.
+const MAX_LISTED_BACKENDS: usize = 3;
 
-impl State {
-    /// All that the status warns of.
-    pub(crate) fn warnings(&self) -> Vec<String> {
-        let failures = self.warnings.failures.iter();
-        let failures = failures.chain(self.in_force.lacking.values());
-        let failures = failures.chain(&self.peers.failure);
-        let failures = failures.chain(&self.warnings.found).cloned();
-        let more = self.addresses.warnings().chain(self.drained_and_gone());
-        let conflicts = self.conflicts().map(|(_, it)| it);
-        let nobodys = self.ownership.unannounced.iter();
-        let conflicts = conflicts.chain(nobodys.map(|(_, why)| why.to_owned()));
-        let doubts = self.trips.doubts().map(|(_, why)| why.to_owned());
-        let more = more.chain(self.ownership.contests()).chain(conflicts);
-        let more = more.chain(doubts).chain(self.leases.warnings());
-        let outages = self.routers.outages().map(|it| it.text);
-        failures.chain(more).chain(outages).collect()
+impl AgentState {
+    /// Returns the warnings of all components, for `naru status`.
+    pub(crate) fn collect_warnings(&self) -> Vec<String> {
+        let failures = self.warnings.reconcile_failures.iter();
+        let failures = failures.chain(self.applied.capacity_errors.values());
+        let failures = failures.chain(&self.forwarding_peers.neighbour_refresh_error);
+        let failures = failures.chain(&self.warnings.misconfigurations).cloned();
+        let other_warnings = self
+            .address_assigner
+            .assignment_warnings()
+            .chain(self.stale_drain_warnings());
+        let conflicts = self.address_conflicts().map(|(_, message)| message);
+        let ownerless = self.election.unannounced_vips.overdue_vips();
+        let conflicts = conflicts.chain(ownerless.map(|(_, reason)| reason.to_owned()));
+        let probe_failures = self
+            .path_prober
+            .failing_vips()
+            .map(|(_, reason)| reason.to_owned());
+        let other_warnings = other_warnings
+            .chain(self.election.dispute_warnings())
+            .chain(conflicts);
+        let other_warnings = other_warnings
+            .chain(probe_failures)
+            .chain(self.dhcp_leases.renewal_warnings());
+        let outages = self.bgp.session_outages().map(|outage| outage.message);
+        failures.chain(other_warnings).chain(outages).collect()
     }
 
-    /// Who is drained and not there: what was forgotten would surprise later.
-    fn drained_and_gone(&self) -> impl Iterator<Item = String> {
-        let gone = self.memory.drained.iter();
-        let gone = gone.filter(|target| !target.is_known(&self.in_force.desired));
-        gone.map(|target| {
+    /// Returns a warning for each drain entry that matches no current backend. A forgotten entry
+    /// would unexpectedly drain the backend if it returned.
+    fn stale_drain_warnings(&self) -> impl Iterator<Item = String> {
+        let stale = self.persisted.drained_backends.iter();
+        let stale = stale.filter(|target| !target.matches_any_endpoint(&self.applied.desired));
+        stale.map(|target| {
             format!(
                 "{target} is drained, but there is no such backend now; if it returns, it takes no \
                  new flows; `naru drain {target} --undo` removes the entry"
@@ -42,81 +53,103 @@ impl State {
         })
     }
 
-    /// The services and addresses that clients do not reach.
-    pub(crate) fn troubles(&self) -> Vec<Trouble> {
-        let services = self.in_force.desired.services.iter();
-        let unserved = services.filter(|(_, it)| it.protocol().is_some() && !it.is_served());
-        let unserved = unserved.map(|(name, service)| Trouble {
-            kind: TroubleKind::NoBackend,
+    /// Returns the problems that keep clients from being served: services without a backend, VIPs
+    /// that do not answer, and BGP outages.
+    pub(crate) fn collect_client_problems(&self) -> Vec<Problem> {
+        let services = self.applied.desired.services.iter();
+        let unserved = services
+            .filter(|(_, service)| service.protocol().is_some() && !service.has_usable_endpoint());
+        let unserved = unserved.map(|(name, service)| Problem {
+            kind: ProblemKind::NoBackend,
             subject: name.to_string(),
-            text: self.why_unserved(name, service),
+            message: self.explain_no_usable_backend(name, service),
         });
-        let nobodys = self.ownership.unannounced.iter();
-        let nobodys = nobodys.map(|(ip, why)| {
-            let here = self.trips.why_dead(ip);
-            let here = here.map_or_else(String::new, |why| format!(". On this node, {why}"));
+        let ownerless = self.election.unannounced_vips.overdue_vips();
+        let ownerless = ownerless.map(|(ip, reason)| {
+            let local_reason = self.path_prober.unreachable_reason(ip);
+            let local_reason =
+                local_reason.map_or_else(String::new, |reason| format!(". On this node, {reason}"));
             (
                 ip,
-                format!("{why}; `naru owner {ip}` shows each node{here}"),
+                format!("{reason}; `naru owner {ip}` shows each node{local_reason}"),
             )
         });
-        let doubts = self.trips.doubts();
-        let doubts = doubts.filter(|(ip, _)| self.ownership.claims.contains_key(ip));
-        let doubts = doubts.map(|(ip, why)| (ip, why.to_owned()));
-        let unanswered = nobodys.chain(self.conflicts()).chain(doubts);
-        let unanswered = unanswered.filter(|(ip, _)| self.has_backends(*ip));
-        let unanswered = unanswered.map(|(ip, text)| Trouble {
-            kind: TroubleKind::Unanswered,
+        let probe_failures = self.path_prober.failing_vips();
+        let probe_failures =
+            probe_failures.filter(|(ip, _)| self.election.claimed_vips.contains_key(ip));
+        let probe_failures = probe_failures.map(|(ip, reason)| (ip, reason.to_owned()));
+        let unanswered = ownerless
+            .chain(self.address_conflicts())
+            .chain(probe_failures);
+        let unanswered = unanswered.filter(|(ip, _)| self.vip_has_usable_backend(*ip));
+        let unanswered = unanswered.map(|(ip, text)| Problem {
+            kind: ProblemKind::VipUnanswered,
             subject: ip.to_string(),
-            text,
+            message: text,
         });
-        let outages = self.routers.outages().filter(|it| it.is_total);
-        let outages = outages.map(|it| Trouble {
-            kind: TroubleKind::SessionDown,
-            subject: it.router,
-            text: it.text,
+        let outages = self
+            .bgp
+            .session_outages()
+            .filter(|outage| outage.leaves_vip_unadvertised);
+        let outages = outages.map(|outage| Problem {
+            kind: ProblemKind::BgpSessionDown,
+            subject: outage.peer_name,
+            message: outage.message,
         });
         unserved.chain(unanswered).chain(outages).collect()
     }
 
-    /// Whether an address has a service with a backend. Without any it is not announced, and the
-    /// services say why.
-    fn has_backends(&self, ip: IpAddr) -> bool {
-        let mut services = self.in_force.desired.services.values();
-        services.any(|it| it.is_served() && it.frontends.iter().any(|at| at.addr.ip() == ip))
+    /// Returns whether any service on the VIP has a usable backend. A VIP without one is not
+    /// announced, and the problem is reported for its services instead.
+    fn vip_has_usable_backend(&self, ip: IpAddr) -> bool {
+        let mut services = self.applied.desired.services.values();
+        services.any(|service| {
+            service.has_usable_endpoint()
+                && service
+                    .frontends
+                    .iter()
+                    .any(|frontend| frontend.addr.ip() == ip)
+        })
     }
 
-    fn why_unserved(&self, name: &ServiceName, service: &Service) -> String {
-        let refused =
+    fn explain_no_usable_backend(&self, name: &ServiceName, service: &Service) -> String {
+        let summary =
             format!("{name} has no backend that takes connections, so clients cannot connect");
         if service.endpoints.is_empty() {
             return format!(
-                "{refused}: it has no endpoints; start its pods, or correct the \
+                "{summary}: it has no endpoints; start its pods, or correct the \
                  Service's name in its EndpointSlice"
             );
         }
-        let each = service.endpoints.iter().take(NAMED).map(|(&at, endpoint)| {
-            let mut drained = self.memory.drained.iter();
-            if let Some(target) = drained.find(|it| it.names(name, at, endpoint)) {
-                return format!("{at} is drained (`naru drain {target} --undo`)");
-            }
-            let vitals = self.health.ledger.get(&(name.clone(), at));
-            let error = vitals.and_then(|it| it.error.as_ref());
-            match (self.condition(name, at, endpoint), error) {
-                ("unhealthy", Some(error)) => format!("{at} is unhealthy ({error})"),
-                ("lost", _) => format!("{at} is on a node that does not answer"),
-                ("ready", _) => format!("{at} has weight 0"),
-                (condition, _) => format!("{at} is {condition}"),
-            }
-        });
-        let each: Vec<String> = each.collect();
-        let more = match service.endpoints.len().saturating_sub(NAMED) {
+        let details =
+            service
+                .endpoints
+                .iter()
+                .take(MAX_LISTED_BACKENDS)
+                .map(|(&address, endpoint)| {
+                    let mut drained = self.persisted.drained_backends.iter();
+                    if let Some(target) =
+                        drained.find(|target| target.matches_endpoint(name, address, endpoint))
+                    {
+                        return format!("{address} is drained (`naru drain {target} --undo`)");
+                    }
+                    let health = self.backend_health.tracker.get(&(name.clone(), address));
+                    let error = health.and_then(|health| health.last_error.as_ref());
+                    match (self.endpoint_state_label(name, address, endpoint), error) {
+                        ("unhealthy", Some(error)) => format!("{address} is unhealthy ({error})"),
+                        ("lost", _) => format!("{address} is on a node that does not answer"),
+                        ("ready", _) => format!("{address} has weight 0"),
+                        (condition, _) => format!("{address} is {condition}"),
+                    }
+                });
+        let details: Vec<String> = details.collect();
+        let omitted_suffix = match service.endpoints.len().saturating_sub(MAX_LISTED_BACKENDS) {
             0 => String::new(),
-            more => format!(", and {more} more"),
+            omitted => format!(", and {omitted} more"),
         };
         format!(
-            "{refused}: {}{more}; bring one back, or add another",
-            each.join(", ")
+            "{summary}: {}{omitted_suffix}; bring one back, or add another",
+            details.join(", ")
         )
     }
 }

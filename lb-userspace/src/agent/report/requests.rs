@@ -1,44 +1,49 @@
-//! Answers to the CLI.
+//! Handles the requests that the CLI sends to the control socket.
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
 use anyhow::Context;
 use lb_common::{ABI_VERSION, Addr, BackendId, Port, Protocol, Verdict, path_probe};
-use lb_model::{Condition, Endpoint, ServiceName};
+use lb_model::{Endpoint, EndpointCondition, ServiceName};
 use lb_node::{
     announce::AnnounceState,
-    datapath::{DatapathError, Probe},
+    datapath::{DatapathError, TestPacket},
 };
 
 use crate::{
     agent::{
-        drain::{self, Target},
-        state::State,
+        drain::{self, DrainTarget},
+        state::AgentState,
     },
     control::{
-        Announced, Backend, Drained, Explanation, Flow, Flows, Health, Question, Reply, Request,
-        Service, Status, VerdictCount,
+        AnnouncedVip, Backend, DrainResult, ExplainQuery, Explanation, Flow, Flows, Health, Reply,
+        Request, Service, Status, VerdictCount,
     },
 };
 
-impl State {
-    pub(crate) async fn answer(&mut self, request: Request) -> Reply {
+impl AgentState {
+    pub(crate) async fn handle_control_request(&mut self, request: Request) -> Reply {
         let reply = match request {
-            Request::Status => self.status().map(|status| Reply::Status(Box::new(status))),
-            Request::Services => self.services().map(Reply::Services),
-            Request::Backends => self.backends().map(Reply::Backends),
+            Request::Status => self
+                .build_status_report()
+                .map(|status| Reply::Status(Box::new(status))),
+            Request::Services => self.list_services().map(Reply::Services),
+            Request::Backends => self.list_backends().map(Reply::Backends),
             Request::Pools => {
-                let pools = self.addresses.pools();
+                let pools = self.address_assigner.pool_report();
                 return pools.map_or_else(|error| Reply::Failed(error.to_string()), Reply::Pools);
             }
             Request::Owner { ip, nodes } => {
-                return Reply::Owner(self.owner(ip, nodes.as_deref()));
+                return Reply::Owner(self.explain_vip_owner(ip, nodes.as_deref()));
             }
-            Request::Flows(limit) => self.flows(limit).map(Reply::Flows),
-            Request::Connections => self.datapath.connections().map(Reply::Connections),
-            Request::Explain(question) => return self.explain(&question),
+            Request::Flows(limit) => self.list_flows(limit).map(Reply::Flows),
+            Request::Connections => self
+                .datapath
+                .count_connections_by_backend()
+                .map(Reply::Connections),
+            Request::Explain(question) => return self.handle_explain_request(&question),
             Request::Drain { backend, undo } => {
-                let drained = self.drain(&backend, undo).await;
+                let drained = self.handle_drain_request(&backend, undo).await;
                 return drained
                     .map_or_else(|error| Reply::Failed(error.to_string()), Reply::Drained);
             }
@@ -46,38 +51,41 @@ impl State {
         reply.unwrap_or_else(|error| Reply::Failed(error.to_string()))
     }
 
-    fn status(&self) -> Result<Status, DatapathError> {
-        let verdicts = self.datapath.verdicts()?;
-        let mut source = self.wanted.status.clone();
-        source.age = self.in_force.since.map(|since| since.elapsed().as_secs());
+    fn build_status_report(&self) -> Result<Status, DatapathError> {
+        let verdicts = self.datapath.verdict_counts()?;
+        let mut source = self.source_state.status.clone();
+        source.age_secs = self
+            .applied
+            .applied_at
+            .map(|since| since.elapsed().as_secs());
         Ok(Status {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             pid: std::process::id(),
-            uptime: self.cluster.started.elapsed().as_secs(),
-            node: self.options.node.clone(),
+            uptime: self.gossip.agent_started_at.elapsed().as_secs(),
+            node: self.options.node_name.clone(),
             abi: ABI_VERSION,
             pin_dir: self.options.datapath.pin_dir.clone(),
             attachments: self.links.attachments.values().cloned().collect(),
-            pods: self
-                .pods
-                .ends
+            pod_interfaces: self
+                .pod_veths
+                .bypass_blockers
                 .iter()
-                .map(|(name, why)| (name.clone(), why.map(str::to_owned)))
+                .map(|(name, blocker)| (name.clone(), blocker.map(str::to_owned)))
                 .collect(),
-            missing_interfaces: self.links.missing.clone(),
+            missing_interfaces: self.links.missing_interfaces.clone(),
             cgroup: self.options.cgroup.clone(),
             service_proxy: (self.options.kube_proxy.as_ref())
                 .map(|handle| handle.status.borrow().clone()),
             source,
-            services: self.in_force.image.service_count(),
-            backends: self.in_force.image.backends.len(),
+            service_count: self.applied.map_image.service_count(),
+            backend_count: self.applied.map_image.backends.len(),
             gossip: self.gossip_status(),
-            announced: self.announced()?,
-            routers: self.routers.status(),
-            routed: self.routers.told.clone(),
+            announced: self.list_announced_vips()?,
+            bgp_sessions: self.bgp.session_statuses(),
+            advertised_routes: self.bgp.advertised_vips.clone(),
             drained: self
-                .memory
-                .drained
+                .persisted
+                .drained_backends
                 .iter()
                 .map(ToString::to_string)
                 .collect(),
@@ -90,15 +98,15 @@ impl State {
                     bytes: count.bytes,
                 })
                 .collect(),
-            warnings: self.warnings(),
-            troubles: self.troubles(),
+            warnings: self.collect_warnings(),
+            problems: self.collect_client_problems(),
         })
     }
 
-    fn announced(&self) -> Result<Vec<Announced>, DatapathError> {
+    fn list_announced_vips(&self) -> Result<Vec<AnnouncedVip>, DatapathError> {
         let counts = self.datapath.claim_counts()?;
         let status = self.announcer.status(&counts);
-        let announced = status.into_iter().map(|status| Announced {
+        let announced = status.into_iter().map(|status| AnnouncedVip {
             vip: status.vip,
             interface: status.interface,
             state: match status.state {
@@ -115,83 +123,101 @@ impl State {
         Ok(announced.collect())
     }
 
-    fn services(&self) -> Result<Vec<Service>, DatapathError> {
+    fn list_services(&self) -> Result<Vec<Service>, DatapathError> {
         let mut services = Vec::new();
-        for (&index, name) in &self.in_force.image.names {
+        for (&index, name) in &self.applied.map_image.service_names {
             let (Some(service), Some(table)) = (
-                self.in_force.desired.services.get(name),
-                self.in_force.image.services.get(&index),
+                self.applied.desired.services.get(name),
+                self.applied.map_image.services.get(&index),
             ) else {
                 continue;
             };
-            let slots = self.in_force.image.tables.get(&table.offset());
-            let mut taking: Vec<_> = slots
+            let slots = self.applied.map_image.slots_by_offset.get(&table.offset());
+            let mut active_backends: Vec<_> = slots
                 .filter(|_| !table.is_empty())
                 .into_iter()
                 .flat_map(|slots| slots.iter())
                 .map(|slot| slot.current())
                 .collect();
-            taking.sort_unstable();
-            taking.dedup();
-            let frontends = self.in_force.image.frontends.iter();
+            active_backends.sort_unstable();
+            active_backends.dedup();
+            let frontends = self.applied.map_image.frontends.iter();
             services.push(Service {
                 name: name.to_string(),
                 frontends: frontends
                     .filter(|(_, entry)| entry.service() == index)
-                    .map(|(it, _)| frontend(it))
+                    .map(|(key, _)| format_frontend(key))
                     .collect(),
-                internal: self
-                    .in_force
-                    .image
-                    .internal_of(index)
-                    // Where its node port is, too, is no news.
-                    .filter(|it| !it.addr.to_ip().is_loopback())
-                    .map(frontend)
+                internal_frontends: self
+                    .applied
+                    .map_image
+                    .socket_only_frontends(index)
+                    // Omit the node port's loopback frontends, which the `node_port` field already
+                    // implies.
+                    .filter(|key| !key.addr.to_ip().is_loopback())
+                    .map(format_frontend)
                     .collect(),
                 node_port: service.served_node_port().map(|node_port| node_port.port),
                 algorithm: table.algorithm().name().to_owned(),
-                slots: table.len(),
-                backends: taking.len(),
+                slot_count: table.len(),
+                ready_backends: active_backends.len(),
                 external_policy: service.external_policy.name().to_owned(),
                 internal_policy: service.internal_policy.name().to_owned(),
-                session_affinity: service.affinity.map(|it| it.as_secs()),
+                session_affinity: service.affinity_timeout.map(|timeout| timeout.as_secs()),
                 health_check: service.health_check.as_ref().map(ToString::to_string),
                 source_ranges: service
                     .source_ranges
                     .iter()
                     .map(ToString::to_string)
                     .collect(),
-                without_address: None,
+                no_address_reason: None,
                 traffic: self.datapath.service_stats(index)?.into(),
             });
         }
-        let wanted = self.wanted.desired.as_ref();
-        self.addresses.tell_lacking(wanted, &mut services);
-        let key = |it: &Service| (it.name.clone(), it.frontends.clone(), it.internal.clone());
+        let desired_with_network_facts = self.source_state.desired_with_network_facts.as_ref();
+        self.address_assigner
+            .report_services_without_address(desired_with_network_facts, &mut services);
+        let key = |service: &Service| {
+            (
+                service.name.clone(),
+                service.frontends.clone(),
+                service.internal_frontends.clone(),
+            )
+        };
         services.sort_by_cached_key(key);
         Ok(services)
     }
 
-    fn backends(&self) -> Result<Vec<Backend>, DatapathError> {
-        // One endpoint may be reached in two ways, for two services.
-        let mut known: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        let backends = self.in_force.image.backends.iter();
-        for (&index, it) in
-            backends.filter(|(index, _)| !self.in_force.image.former.contains(*index))
+    fn list_backends(&self) -> Result<Vec<Backend>, DatapathError> {
+        // An endpoint can have several backend entries, if services reach it in different
+        // forwarding modes.
+        let mut entries_by_address: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        let backends = self.applied.map_image.backends.iter();
+        for (&index, entry) in backends
+            .filter(|(index, _)| !self.applied.map_image.superseded_backends.contains(*index))
         {
-            let key = (socket(it.addr, it.port), it.protocol);
-            known.entry(key).or_default().push((index, it));
+            let key = (to_socket_addr(entry.addr, entry.port), entry.protocol);
+            entries_by_address
+                .entry(key)
+                .or_default()
+                .push((index, entry));
         }
         let mut backends = Vec::new();
-        for (name, service) in self.in_force.desired.services.iter() {
+        for (name, service) in self.applied.desired.services.iter() {
             let Some(protocol) = service.protocol() else {
                 continue;
             };
             for (&address, endpoint) in &service.endpoints {
-                // None where no frontend is of its family.
-                let ways = known.get(&(address, protocol as u8)).into_iter().flatten();
-                let mode = self.peers.remote_mode(service, endpoint);
-                let Some(&(index, entry)) = ways.max_by_key(|(_, it)| it.mode() == mode) else {
+                // An endpoint has no entry if the service has no frontend in its address family.
+                let entries = entries_by_address
+                    .get(&(address, protocol as u8))
+                    .into_iter()
+                    .flatten();
+                let mode = self
+                    .forwarding_peers
+                    .mode_for_remote_endpoint(service, endpoint);
+                let Some(&(index, entry)) = entries.max_by_key(|(_, entry)| entry.mode() == mode)
+                else {
                     continue;
                 };
                 backends.push(Backend {
@@ -201,20 +227,22 @@ impl State {
                     node: endpoint.node.clone(),
                     mode: entry.mode().name().to_owned(),
                     weight: endpoint.weight,
-                    condition: self.condition(name, address, endpoint).to_owned(),
+                    condition: self
+                        .endpoint_state_label(name, address, endpoint)
+                        .to_owned(),
                     health: self
-                        .health
-                        .ledger
+                        .backend_health
+                        .tracker
                         .get(&(name.clone(), address))
-                        .map(|it| Health {
-                            state: match (it.healthy, it.proven) {
+                        .map(|health| Health {
+                            state: match (health.healthy, health.checked) {
                                 (true, true) => "healthy",
                                 (true, false) => "unknown",
                                 (false, _) => "unhealthy",
                             }
                             .to_owned(),
-                            since: it.since.elapsed().as_secs(),
-                            error: it.error.clone(),
+                            state_age_secs: health.changed_at.elapsed().as_secs(),
+                            error: health.last_error.clone(),
                         }),
                     id: entry.id.to_string(),
                     traffic: self.datapath.backend_stats(index)?.into(),
@@ -224,207 +252,244 @@ impl State {
         Ok(backends)
     }
 
-    /// What an endpoint may be used for, and whose word that is.
-    pub(crate) fn condition(
+    /// Returns the state of an endpoint as the CLI shows it. A manual drain or a failed node takes
+    /// precedence over the endpoint's own condition.
+    pub(crate) fn endpoint_state_label(
         &self,
         service: &ServiceName,
         address: SocketAddr,
         endpoint: &Endpoint,
     ) -> &'static str {
-        let mut drained = self.memory.drained.iter();
-        if drained.any(|it| it.names(service, address, endpoint)) {
+        let mut drained = self.persisted.drained_backends.iter();
+        if drained.any(|target| target.matches_endpoint(service, address, endpoint)) {
             return "drained";
         }
         if endpoint
             .node
             .as_ref()
-            .is_some_and(|it| self.cluster.is_lost(it))
+            .is_some_and(|node| self.gossip.is_node_down(node))
         {
             return "lost";
         }
-        let takes = |it: &Endpoint| it.condition == Condition::Ready && it.weight > 0;
-        let others = || self.in_force.desired.services.get(service);
+        let accepts_new_flows = |endpoint: &Endpoint| {
+            endpoint.condition == EndpointCondition::Ready && endpoint.weight > 0
+        };
+        let applied_service = || self.applied.desired.services.get(service);
         match endpoint.condition {
-            Condition::Backup if others().is_some_and(|it| it.endpoints.values().any(takes)) => {
+            EndpointCondition::Backup
+                if applied_service()
+                    .is_some_and(|service| service.endpoints.values().any(accepts_new_flows)) =>
+            {
                 "backup"
             }
-            Condition::Ready | Condition::Backup => "ready",
-            Condition::Draining => "draining",
-            Condition::Unhealthy => "unhealthy",
+            EndpointCondition::Ready | EndpointCondition::Backup => "ready",
+            EndpointCondition::Draining => "draining",
+            EndpointCondition::Unhealthy => "unhealthy",
         }
     }
 
-    fn flows(&self, limit: usize) -> Result<Flows, DatapathError> {
-        let (entries, more) = self.datapath.flows(limit)?;
+    fn list_flows(&self, limit: usize) -> Result<Flows, DatapathError> {
+        let (entries, more) = self.datapath.list_flows(limit)?;
         let clients = entries.into_iter();
-        let clients = clients.filter(|entry| !path_probe::has(entry.tuple.src_port));
+        let clients = clients.filter(|entry| !path_probe::is_probe_port(entry.tuple.src_port));
         let mut flows: Vec<_> = clients
             .map(|entry| {
                 let tuple = entry.tuple;
-                let direct = entry.flow.backend == BackendId::DIRECT;
-                let backend = entry.backend.map(|it| (it.addr, it.port));
+                let direct = entry.flow.backend == BackendId::POD_IP;
+                let backend = entry.backend.map(|backend| (backend.addr, backend.port));
                 let backend = backend.or(direct.then_some((tuple.dst, tuple.dst_port)));
                 Flow {
                     protocol: protocol_name(tuple.protocol),
-                    client: socket(tuple.src, tuple.src_port),
-                    frontend: socket(tuple.dst, tuple.dst_port),
-                    backend: backend.map(|(addr, port)| socket(addr, port)),
-                    snat: entry.snat.map(|(addr, port)| socket(addr, port)),
-                    state: if entry.flow.backend == BackendId::FORMER {
+                    client: to_socket_addr(tuple.src, tuple.src_port),
+                    frontend: to_socket_addr(tuple.dst, tuple.dst_port),
+                    backend: backend.map(|(addr, port)| to_socket_addr(addr, port)),
+                    snat: entry.snat.map(|(addr, port)| to_socket_addr(addr, port)),
+                    state: if entry.flow.backend == BackendId::PREVIOUS_OWNER {
                         Verdict::Returned.name().to_owned()
                     } else {
                         let tcp = tuple.protocol == Protocol::Tcp as u8;
                         entry.flow.state.name(tcp).to_owned()
                     },
-                    idle: entry.idle,
+                    idle_secs: entry.idle_ticks,
                 }
             })
             .collect();
         flows.sort_by_key(|flow| (flow.frontend, flow.client));
-        Ok(Flows { flows, more })
+        Ok(Flows {
+            flows,
+            truncated: more,
+        })
     }
 
-    /// Takes a backend out by hand, or back in.
-    async fn drain(&mut self, backend: &str, undo: bool) -> anyhow::Result<Drained> {
-        let Ok(target) = backend.parse::<Target>();
-        let mut memory = self.memory.clone();
+    /// Drains a backend, or undrains it if `undo` is set. Saves the change, applies it to the maps
+    /// and reports its effect.
+    async fn handle_drain_request(
+        &mut self,
+        backend: &str,
+        undo: bool,
+    ) -> anyhow::Result<DrainResult> {
+        let Ok(target) = backend.parse::<DrainTarget>();
+        let mut persisted = self.persisted.clone();
         let target = if undo {
-            for entry in target.taken_back(&memory.drained)? {
-                memory.drained.remove(&entry);
+            for entry in target.entries_to_undrain(&persisted.drained_backends)? {
+                persisted.drained_backends.remove(&entry);
             }
             target
         } else {
-            let wanted = self.wanted.desired.as_ref();
-            let target = target.settle(wanted.context(
-                "no valid configuration is in force, so there are no backends to show; see `naru \
+            let desired_with_network_facts = self.source_state.desired_with_network_facts.as_ref();
+            let target = target.resolve_backend(desired_with_network_facts.context(
+                "no valid configuration has been loaded, so there are no backends to show; see `naru \
                  status`",
             )?)?;
-            memory.drained.insert(target.clone());
+            persisted.drained_backends.insert(target.clone());
             target
         };
-        if memory != self.memory {
-            // Written first: what is in force must not be forgotten.
-            memory.save(&self.options.state_dir)?;
-            self.memory = memory;
-            tracing::info!("{}: {target}", if undo { "taken back" } else { "drained" });
+        if persisted != self.persisted {
+            // Save before applying, so that a restart cannot lose a drain that has taken effect.
+            persisted.save(&self.options.state_dir)?;
+            self.persisted = persisted;
+            tracing::info!("{}: {target}", if undo { "undrained" } else { "drained" });
             self.reconcile().await;
-            if self.wanted.desired.is_some()
-                && self.effective(&self.links.attached()).as_ref() != Some(&self.in_force.desired)
+            if self.source_state.desired_with_network_facts.is_some()
+                && self
+                    .compute_effective_desired(&self.links.attached_interfaces())
+                    .as_ref()
+                    != Some(&self.applied.desired)
             {
                 anyhow::bail!(
-                    "saved, but not in force yet: {}",
-                    self.warnings.failures.join("; ")
+                    "saved, but not applied yet: {}",
+                    self.warnings.reconcile_failures.join("; ")
                 );
             }
         }
-        let (backends, without) = drain::effect(&self.in_force.desired, &target);
-        let all = self.datapath.connections()?;
-        let of = |at: &SocketAddr| (*at, all.get(at).copied().unwrap_or_default());
-        let mut services = self.in_force.desired.services.values();
-        Ok(Drained {
-            connections: backends.iter().map(of).collect(),
-            uncounted: services.any(|it| {
-                let mut named = backends.iter();
-                it.algorithm.hashes() && named.any(|at| it.endpoints.contains_key(at))
+        let (backends, services_without_backend) =
+            drain::summarize_drain(&self.applied.desired, &target);
+        let connection_counts = self.datapath.count_connections_by_backend()?;
+        let count_for = |address: &SocketAddr| {
+            (
+                *address,
+                connection_counts.get(address).copied().unwrap_or_default(),
+            )
+        };
+        let mut services = self.applied.desired.services.values();
+        Ok(DrainResult {
+            connections: backends.iter().map(count_for).collect(),
+            counts_incomplete: services.any(|service| {
+                let mut drained = backends.iter();
+                service.algorithm.is_hash_based()
+                    && drained.any(|address| service.endpoints.contains_key(address))
             }),
             target: target.to_string(),
             undone: undo,
             backends,
-            without,
+            services_without_backend,
         })
     }
 
-    fn explain(&mut self, question: &Question) -> Reply {
-        let wanted = question.interface.as_deref();
+    fn handle_explain_request(&mut self, request: &ExplainQuery) -> Reply {
+        let requested_interface = request.interface.as_deref();
         let Some(attachment) = self
             .links
             .attachments
             .values()
-            .filter(|it| wanted.is_none_or(|name| name == it.interface))
-            .min_by_key(|attachment| !self.links.faces_clients(attachment.ifindex))
+            .filter(|attachment| {
+                requested_interface.is_none_or(|name| name == attachment.interface)
+            })
+            .min_by_key(|attachment| !self.links.is_client_facing(attachment.ifindex))
             .cloned()
         else {
             let names: Vec<_> = self.links.attachments.keys().map(String::as_str).collect();
             return Reply::Failed(format!(
                 "Naru is not attached to {}; it is attached to: {}",
-                wanted.unwrap_or("any interface"),
+                requested_interface.unwrap_or("any interface"),
                 names.join(", ")
             ));
         };
-        let probe = Probe {
-            client: question.client,
-            frontend: question.frontend,
-            protocol: question.protocol,
+        let test_packet = TestPacket {
+            client: request.client,
+            frontend: request.frontend,
+            protocol: request.protocol,
             ifindex: attachment.ifindex,
             mac: self
-                .in_force
-                .image
+                .applied
+                .map_image
                 .devices
                 .get(&attachment.ifindex)
                 .map_or([0; 6], |device| device.mac),
         };
-        match self.datapath.explain(&probe) {
+        match self.datapath.explain_packet(&test_packet) {
             Ok(explanation) => {
-                let explanation = self.explanation(&attachment.interface, explanation);
+                let explanation = self.build_explanation_reply(&attachment.interface, explanation);
                 Reply::Explain(Box::new(explanation))
             }
             Err(error) => Reply::Failed(error.to_string()),
         }
     }
 
-    fn explanation(
+    fn build_explanation_reply(
         &self,
         interface: &str,
         explanation: lb_node::datapath::Explanation,
     ) -> Explanation {
         let name = explanation.service.map(|index| {
-            self.in_force
-                .image
-                .names
+            self.applied
+                .map_image
+                .service_names
                 .get(&index)
                 .map_or_else(|| format!("service #{index}"), ToString::to_string)
         });
-        let egress = explanation.egress.map(|index| {
+        let egress = explanation.egress_ifindex.map(|index| {
             self.links
                 .attachments
                 .values()
-                .find(|it| it.ifindex == index)
-                .map_or_else(|| format!("interface #{index}"), |it| it.interface.clone())
+                .find(|attachment| attachment.ifindex == index)
+                .map_or_else(
+                    || format!("interface #{index}"),
+                    |attachment| attachment.interface.clone(),
+                )
         });
         let backend = explanation.backend;
-        let lost = backend.and_then(|it| self.trips.reason(socket(it.addr, it.port)));
+        let probe_failure = backend.and_then(|backend| {
+            self.path_prober
+                .backend_failure_reason(to_socket_addr(backend.addr, backend.port))
+        });
         Explanation {
             verdict: explanation.verdict.name().to_owned(),
-            meaning: explanation.verdict.text().to_owned(),
+            verdict_description: explanation.verdict.text().to_owned(),
             interface: interface.to_owned(),
             service: name,
             slot: explanation.slot,
-            from_flow: explanation.from_flow,
-            backend: backend.map(|backend| socket(backend.addr, backend.port)),
+            matched_flow_entry: explanation.from_flow,
+            backend: backend.map(|backend| to_socket_addr(backend.addr, backend.port)),
             mode: backend.map(|backend| backend.mode().name().to_owned()),
-            source: explanation.rewritten.map(|to| socket(to.src, to.src_port)),
-            destination: explanation.rewritten.map(|to| socket(to.dst, to.dst_port)),
-            inside: explanation.outer.map(|outer| {
+            source: explanation
+                .rewritten
+                .map(|tuple| to_socket_addr(tuple.src, tuple.src_port)),
+            destination: explanation
+                .rewritten
+                .map(|tuple| to_socket_addr(tuple.dst, tuple.dst_port)),
+            tunnel_endpoints: explanation.outer.map(|outer| {
                 [
-                    socket(outer.src, outer.src_port),
-                    socket(outer.dst, outer.dst_port),
+                    to_socket_addr(outer.src, outer.src_port),
+                    to_socket_addr(outer.dst, outer.dst_port),
                 ]
             }),
             egress,
-            lost: lost.map(str::to_owned),
+            self_test_failure: probe_failure.map(str::to_owned),
         }
     }
 }
 
-fn socket(addr: Addr, port: Port) -> SocketAddr {
+fn to_socket_addr(addr: Addr, port: Port) -> SocketAddr {
     SocketAddr::new(addr.to_ip(), port.get())
 }
 
-fn frontend(it: &lb_common::Frontend) -> String {
-    let addr = socket(it.addr, it.port);
-    format!("{addr}/{}", protocol_name(it.protocol))
+fn format_frontend(frontend: &lb_common::Frontend) -> String {
+    let addr = to_socket_addr(frontend.addr, frontend.port);
+    format!("{addr}/{}", protocol_name(frontend.protocol))
 }
 
 fn protocol_name(number: u8) -> String {
-    Protocol::from_number(number).map_or_else(|| number.to_string(), |it| it.name().to_owned())
+    Protocol::from_number(number)
+        .map_or_else(|| number.to_string(), |protocol| protocol.name().to_owned())
 }

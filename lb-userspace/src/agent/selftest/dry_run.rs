@@ -1,4 +1,5 @@
-//! Whether the datapath behind an address works: the program's twin runs on packets to it.
+//! Checks that the datapath works for each VIP, by running the dry-run copy of the BPF program on
+//! test packets.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -6,143 +7,160 @@ use std::{
 };
 
 use lb_common::{Family, Verdict, verdict::Fate};
-use lb_model::{Desired, Frontend, Service};
-use lb_node::datapath::{Datapath, Probe};
+use lb_model::{DesiredState, Frontend, Service};
+use lb_node::datapath::{Datapath, TestPacket};
 
-use crate::agent::{apply::InForce, host::links::Links};
+use crate::agent::{apply::AppliedState, host::links::Links};
 
-/// Checks in a row that fail before an address is given up: what one slot's backend lacks
-/// for a moment is no reason.
-const FAILURES: u8 = 3;
-/// Addresses checked on each tick.
-const CHECKED: usize = 64;
+/// Number of consecutive failed dry runs after which a VIP is released. A brief problem with one
+/// slot's backend must not move the VIP.
+const MAX_CONSECUTIVE_FAILURES: u8 = 3;
+/// Maximum number of VIPs that are rechecked on each tick.
+const VIPS_CHECKED_PER_TICK: usize = 64;
 
-/// What checks have found.
+/// The results of dry-running the BPF program on test packets for each VIP.
 #[derive(Debug, Default)]
-pub(crate) struct Proofs {
-    found: BTreeMap<IpAddr, Proof>,
-    /// The last address that was checked in turn.
-    checked: Option<IpAddr>,
+pub(crate) struct DryRunChecks {
+    results_by_vip: BTreeMap<IpAddr, DryRunStatus>,
+    /// The last VIP of the previous batch, after which the round-robin recheck continues.
+    last_checked_vip: Option<IpAddr>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Proof {
-    works: bool,
-    /// In a row.
-    failures: u8,
-    /// What the last check found, where it failed.
-    reason: Option<String>,
+struct DryRunStatus {
+    is_working: bool,
+    /// The number of dry runs that have failed since the last success.
+    consecutive_failures: u8,
+    /// The reason why the last dry run failed, if it did.
+    failure_reason: Option<String>,
 }
 
-/// What is checked.
-pub(crate) struct Subject<'a> {
-    /// None before the first valid source.
-    assigned: Option<&'a Desired>,
+/// Builds test packets for VIPs and runs them through the dry-run BPF program.
+pub(crate) struct DryRunner<'a> {
+    /// The desired state with assigned addresses. `None` until the source has been valid once.
+    desired_with_addresses: Option<&'a DesiredState>,
     datapath: &'a mut Datapath,
-    /// The client-facing interfaces, by index and hardware address.
-    interfaces: Vec<(u32, [u8; 6])>,
+    /// The index and MAC address of each client-facing interface.
+    client_interfaces: Vec<(u32, [u8; 6])>,
 }
 
-impl Proofs {
-    /// Whether the datapath behind an address was seen to work.
-    pub(crate) fn works(&self, ip: IpAddr) -> bool {
-        self.found.get(&ip).is_some_and(|it| it.works)
+impl DryRunChecks {
+    /// Returns whether a dry run for the VIP has succeeded, and has not failed repeatedly since.
+    pub(crate) fn is_working(&self, ip: IpAddr) -> bool {
+        self.results_by_vip
+            .get(&ip)
+            .is_some_and(|status| status.is_working)
     }
 
-    /// Why it does not.
-    pub(crate) fn reason(&self, ip: IpAddr) -> Option<&str> {
-        let proof = self.found.get(&ip).filter(|it| !it.works)?;
-        proof.reason.as_deref()
+    /// Returns the reason why the VIP fails its dry run, or `None` if it counts as working.
+    pub(crate) fn failure_reason(&self, ip: IpAddr) -> Option<&str> {
+        let status = self
+            .results_by_vip
+            .get(&ip)
+            .filter(|status| !status.is_working)?;
+        status.failure_reason.as_deref()
     }
 
-    /// Checks those that were never seen to work, and forgets those that are gone.
-    pub(crate) fn follow(&mut self, there: &BTreeSet<IpAddr>, subject: &mut Subject<'_>) {
-        self.found.retain(|ip, _| there.contains(ip));
-        let unproven = there.iter().filter(|ip| !self.works(**ip));
-        let unproven = unproven.copied().collect();
-        self.prove(unproven, subject);
+    /// Runs dry runs for the `announceable` VIPs that are new or failing, and drops the results of
+    /// all VIPs that are no longer announceable.
+    pub(crate) fn check_new_and_failing_vips(
+        &mut self,
+        announceable: &BTreeSet<IpAddr>,
+        runner: &mut DryRunner<'_>,
+    ) {
+        self.results_by_vip
+            .retain(|ip, _| announceable.contains(ip));
+        let unverified = announceable.iter().filter(|ip| !self.is_working(**ip));
+        let unverified = unverified.copied().collect();
+        self.check_vips(unverified, runner);
     }
 
-    /// Checks some of the others in turn. True where one is no more what it was.
-    pub(crate) fn check_in_turn(&mut self, subject: &mut Subject<'_>) -> bool {
-        let after = self.checked;
-        let later = self.found.keys().filter(|ip| Some(**ip) > after);
-        let earlier = self.found.keys().filter(|ip| Some(**ip) <= after);
-        let turn: Vec<IpAddr> = later.chain(earlier).copied().take(CHECKED).collect();
-        let working = |proofs: &Self| -> Vec<bool> {
-            let found = proofs.found.values();
-            found.map(|it| it.works).collect()
+    /// Rechecks the next batch of VIPs in round-robin order. Returns whether any VIP changed
+    /// between working and failing.
+    pub(crate) fn recheck_next_batch(&mut self, runner: &mut DryRunner<'_>) -> bool {
+        let after = self.last_checked_vip;
+        let later = self.results_by_vip.keys().filter(|ip| Some(**ip) > after);
+        let earlier = self.results_by_vip.keys().filter(|ip| Some(**ip) <= after);
+        let batch: Vec<IpAddr> = later
+            .chain(earlier)
+            .copied()
+            .take(VIPS_CHECKED_PER_TICK)
+            .collect();
+        let working = |checks: &Self| -> Vec<bool> {
+            let statuses = checks.results_by_vip.values();
+            statuses.map(|status| status.is_working).collect()
         };
         let before = working(self);
-        self.checked = turn.last().copied().or(after);
-        self.prove(turn, subject);
+        self.last_checked_vip = batch.last().copied().or(after);
+        self.check_vips(batch, runner);
         working(self) != before
     }
 
-    /// Runs the datapath on packets to these addresses.
-    fn prove(&mut self, addresses: Vec<IpAddr>, subject: &mut Subject<'_>) {
-        let mut packets = subject.packets(&addresses);
+    /// Runs a dry run for each of these VIPs and records the results.
+    fn check_vips(&mut self, addresses: Vec<IpAddr>, runner: &mut DryRunner<'_>) {
+        let mut packets = runner.build_test_packets(&addresses);
         for ip in addresses {
             let packets = packets
                 .as_mut()
-                .map(|it| it.remove(&ip).unwrap_or_default());
-            // Without a source an earlier agent left it, and had it checked.
-            let found = packets.map_or(Ok(()), |it| subject.check(&it));
-            self.note(ip, found);
+                .map(|packets_by_vip| packets_by_vip.remove(&ip).unwrap_or_default());
+            // Without a valid source, the VIP was left by the previous agent, which has already
+            // checked it.
+            let result = packets.map_or(Ok(()), |packets| runner.run_test_packets(&packets));
+            self.record_result(ip, result);
         }
     }
 
-    fn note(&mut self, ip: IpAddr, found: Result<(), String>) {
-        let proof = self.found.entry(ip).or_default();
-        let Err(reason) = found else {
-            *proof = Proof {
-                works: true,
-                ..Proof::default()
+    fn record_result(&mut self, ip: IpAddr, result: Result<(), String>) {
+        let status = self.results_by_vip.entry(ip).or_default();
+        let Err(reason) = result else {
+            *status = DryRunStatus {
+                is_working: true,
+                ..DryRunStatus::default()
             };
             return;
         };
-        let worked = proof.works;
-        proof.failures = proof.failures.saturating_add(1);
-        proof.works &= proof.failures < FAILURES;
-        if !proof.works && (worked || proof.reason.as_ref() != Some(&reason)) {
+        let was_working = status.is_working;
+        status.consecutive_failures = status.consecutive_failures.saturating_add(1);
+        status.is_working &= status.consecutive_failures < MAX_CONSECUTIVE_FAILURES;
+        if !status.is_working && (was_working || status.failure_reason.as_ref() != Some(&reason)) {
             tracing::warn!("{ip} is not announced by this node: {reason}");
         }
-        proof.reason = Some(reason);
+        status.failure_reason = Some(reason);
     }
 }
 
-impl<'a> Subject<'a> {
+impl<'a> DryRunner<'a> {
     pub(crate) fn new(
-        assigned: Option<&'a Desired>,
+        desired_with_addresses: Option<&'a DesiredState>,
         datapath: &'a mut Datapath,
         links: &Links,
-        in_force: &InForce,
+        applied: &AppliedState,
     ) -> Self {
-        let devices = &in_force.image.devices;
-        let attached = links.client_facing().into_iter();
-        let interfaces = attached.filter_map(|it| Some((it, devices.get(&it)?.mac)));
+        let devices = &applied.map_image.devices;
+        let attached = links.client_facing_interfaces().into_iter();
+        let interfaces = attached.filter_map(|index| Some((index, devices.get(&index)?.mac)));
         Self {
-            assigned,
+            desired_with_addresses,
             datapath,
-            interfaces: interfaces.collect(),
+            client_interfaces: interfaces.collect(),
         }
     }
 
-    /// A packet to each of these addresses for every service on it, and a client whom that admits; none
-    /// where no source says what is served.
-    fn packets(
+    /// Returns the test packets for each of these VIPs: one frontend per service on the VIP, with a
+    /// client address that the service allows. `None` if the source has never been valid.
+    fn build_test_packets(
         &self,
         addresses: &[IpAddr],
     ) -> Option<BTreeMap<IpAddr, Vec<(Frontend, SocketAddr)>>> {
-        let wanted: BTreeSet<&IpAddr> = addresses.iter().collect();
+        let vips: BTreeSet<&IpAddr> = addresses.iter().collect();
         let mut packets: BTreeMap<IpAddr, Vec<_>> = BTreeMap::new();
-        for service in self.assigned?.services.values() {
-            let mut last = None;
+        for service in self.desired_with_addresses?.services.values() {
+            let mut previous_ip = None;
             for frontend in &service.frontends {
                 let ip = frontend.addr.ip();
-                // One port of an address will do.
-                if wanted.contains(&ip) && last.replace(ip) != Some(ip) {
-                    let packet = (*frontend, client(service, ip));
+                // One port per VIP and service is enough.
+                if vips.contains(&ip) && previous_ip.replace(ip) != Some(ip) {
+                    let packet = (*frontend, test_client_address(service, ip));
                     packets.entry(ip).or_default().push(packet);
                 }
             }
@@ -150,23 +168,28 @@ impl<'a> Subject<'a> {
         Some(packets)
     }
 
-    /// Whether one of these packets reaches a backend, by whatever interface.
-    fn check(&mut self, packets: &[(Frontend, SocketAddr)]) -> Result<(), String> {
+    /// Succeeds if any of these packets is forwarded to a backend from any client-facing interface.
+    /// Otherwise returns the reason for the last failure.
+    fn run_test_packets(&mut self, packets: &[(Frontend, SocketAddr)]) -> Result<(), String> {
         let mut reason =
             "no service has it, or Naru is attached to no interface with clients".to_owned();
         for &(frontend, client) in packets {
-            for &(ifindex, mac) in &self.interfaces {
-                let probe = Probe {
+            for &(ifindex, mac) in &self.client_interfaces {
+                let test_packet = TestPacket {
                     client,
                     frontend: frontend.addr,
                     protocol: frontend.protocol,
                     ifindex,
                     mac,
                 };
-                match self.datapath.explain(&probe) {
-                    Ok(found) if found.backend.is_some() && goes_on(found.verdict) => return Ok(()),
-                    Ok(found) => {
-                        let verdict = found.verdict;
+                match self.datapath.explain_packet(&test_packet) {
+                    Ok(explanation)
+                        if explanation.backend.is_some() && is_forwarded(explanation.verdict) =>
+                    {
+                        return Ok(());
+                    }
+                    Ok(explanation) => {
+                        let verdict = explanation.verdict;
                         reason = format!(
                             "a packet to {frontend} gets the verdict {verdict}: {}",
                             verdict.text()
@@ -180,21 +203,21 @@ impl<'a> Subject<'a> {
     }
 }
 
-/// Whether a packet that a backend was found for gets on its way.
-fn goes_on(verdict: Verdict) -> bool {
+/// Returns whether a packet with this verdict is forwarded, either directly or by the TC program.
+fn is_forwarded(verdict: Verdict) -> bool {
     verdict.fate() == Fate::Forward || verdict == Verdict::LeftToTc
 }
 
-/// A client whom the service admits; of networks that are for documentation otherwise
-/// (RFC 5737, RFC 3849), which no neighbour has.
-fn client(service: &Service, vip: IpAddr) -> SocketAddr {
-    let of_family = |it: &&ipnet::IpNet| Family::of(it.addr()) == Family::of(vip);
-    let admitted = service.source_ranges.iter().find(of_family);
-    let ip = match (admitted, vip) {
+/// Returns a client address for a test packet: one from the service's source ranges, or else one
+/// from the documentation ranges (RFC 5737, RFC 3849), which no real neighbour uses.
+fn test_client_address(service: &Service, vip: IpAddr) -> SocketAddr {
+    let has_vip_family = |range: &&ipnet::IpNet| Family::of(range.addr()) == Family::of(vip);
+    let allowed_range = service.source_ranges.iter().find(has_vip_family);
+    let ip = match (allowed_range, vip) {
         (Some(net), _) => net.hosts().next().unwrap_or(net.addr()),
         (None, IpAddr::V4(_)) => Ipv4Addr::new(192, 0, 2, 1).into(),
         (None, IpAddr::V6(_)) => Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1).into(),
     };
-    // The port of the service `discard`.
+    // Port 9 is the discard service.
     SocketAddr::new(ip, 9)
 }

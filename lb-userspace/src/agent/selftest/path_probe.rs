@@ -1,5 +1,6 @@
-//! Whether clients are really served by this node: now and then a packet goes to each address as a
-//! client's would, through the host's firewall to a backend, and its answer back.
+//! Path probes, which check that this node really serves clients. The agent periodically sends a
+//! synthetic SYN to each VIP along a client's path, through the host's firewall to a backend, and
+//! watches for the reply.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,337 +11,409 @@ use std::{
 use lb_common::path_probe::LAST_PORT;
 use lb_node::{
     net::LinkKind,
-    path_probe::{Outcome, Seen},
+    path_probe::{LastSeen, ProbeOutcome},
 };
 use tokio::task::JoinHandle;
 
 use crate::agent::host::{
-    interfaces::{self, Interfaces},
+    interfaces::{self, InterfaceSelector},
     links::Links,
 };
 
-/// Between rounds of trips.
-const OFTEN: Duration = Duration::from_secs(10);
-/// The same while some address is in doubt, or was never tried.
-const SOON: Duration = Duration::from_secs(1);
-/// Addresses that are tried in one round.
-const AT_ONCE: usize = 32;
-/// Trips to each of them: a service has several backends.
-const TRIPS: u64 = 4;
-/// Rounds in a row in which trips got lost before that counts: firewalls are changed in steps.
-const LOST: u8 = 2;
-/// Failed rounds after which an owner gives up an address that no client can reach. By then the other
-/// nodes have tested it too, so it does not move to a node with the same fault.
-const GIVE_UP: u8 = LOST + 3;
-/// Rounds that an address passes at most before it counts as verified, while new backends keep answering.
-const MAX_PASSES: u8 = 10;
-/// Rounds for which a failure counts although its backend is gone, unless the address is verified sooner.
-const PROBATION: u64 = 30;
+/// Interval between rounds of path probes.
+const PROBE_INTERVAL: Duration = Duration::from_secs(10);
+/// Interval between rounds of path probes while any VIP is failing, unverified or not yet probed.
+const URGENT_PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of VIPs probed in one round.
+const MAX_VIPS_PER_ROUND: usize = 32;
+/// Number of probes per VIP and round. Several are sent in order to reach different backends.
+const PROBES_PER_VIP: u64 = 4;
+/// Number of consecutive rounds with lost probes after which a VIP counts as failing. One round is
+/// not enough, because firewall rules are updated in several steps.
+const LOSSY_ROUNDS_BEFORE_FAILING: u8 = 2;
+/// Number of failed rounds after which an owner releases a VIP that no client can reach. By then
+/// the other nodes have probed it too, so it does not move to a node with the same fault.
+const LOSSY_ROUNDS_BEFORE_RELEASE: u8 = LOSSY_ROUNDS_BEFORE_FAILING + 3;
+/// Number of successful rounds after which a VIP counts as verified, even if probes still reach new
+/// backends.
+const MAX_VERIFICATION_ROUNDS: u8 = 10;
+/// Number of rounds for which a VIP stays degraded after a failure, even if the failing backend is
+/// removed, unless the VIP is verified sooner.
+const PROBATION_ROUNDS: u64 = 30;
 
-/// The self-test results of the other nodes.
+/// The path probe results gossiped by the other nodes.
 #[derive(Debug, Default)]
-pub(crate) struct PeerResults {
-    /// The addresses that fail on some other node.
-    pub(crate) failed: BTreeSet<IpAddr>,
-    /// The addresses that some other node has verified since.
-    pub(crate) passed: BTreeSet<IpAddr>,
+pub(crate) struct PeerProbeResults {
+    /// The VIPs whose path probes fail on at least one other node.
+    pub(crate) failed_vips: BTreeSet<IpAddr>,
+    /// The VIPs that at least one other node has verified since a failure was reported.
+    pub(crate) passed_vips: BTreeSet<IpAddr>,
 }
 
-/// The consequences of the self-tests for this node.
+/// The conclusions that this node draws from its own and its peers' path probe results.
 #[derive(Debug, Default)]
-pub(crate) struct Judgement {
-    /// The addresses for which other nodes are to be preferred.
-    pub(crate) doubted: BTreeSet<IpAddr>,
-    /// The addresses that this node must not announce.
-    pub(crate) dead: BTreeSet<IpAddr>,
-    /// The results to gossip: whether each address passed.
-    pub(crate) results: BTreeMap<IpAddr, bool>,
+pub(crate) struct ProbeEvaluation {
+    /// The VIPs for which elections should prefer other nodes.
+    pub(crate) degraded_vips: BTreeSet<IpAddr>,
+    /// The VIPs that this node must not announce.
+    pub(crate) failed_vips: BTreeSet<IpAddr>,
+    /// The results to gossip: whether each VIP passed its path probes.
+    pub(crate) results_to_gossip: BTreeMap<IpAddr, bool>,
 }
 
-/// What trips have told.
+/// Schedules rounds of path probes, and tracks their results for each VIP.
 #[derive(Default)]
-pub(crate) struct Trips {
-    found: BTreeMap<IpAddr, Found>,
-    pub(crate) under_way: Option<JoinHandle<Vec<(IpAddr, Outcome)>>>,
-    /// When the last round began, and how many there were.
-    last: Option<Instant>,
-    pub(crate) rounds: u64,
+pub(crate) struct PathProber {
+    state_by_vip: BTreeMap<IpAddr, VipProbeState>,
+    pub(crate) running_round: Option<JoinHandle<Vec<(IpAddr, ProbeOutcome)>>>,
+    /// The start time of the last round of probes.
+    last_round_started_at: Option<Instant>,
+    pub(crate) round_count: u64,
 }
 
 #[derive(Default)]
-struct Found {
-    /// The last round in which it had its turn.
-    round: u64,
-    /// Whether a trip came back in the last round that is over.
-    served: bool,
-    /// The backends that clients get no answer from.
-    lost: BTreeMap<SocketAddr, Lost>,
-    /// Whether another node reports a failure, so that this one tests in every round.
-    suspected: bool,
-    /// The last round in which the address counted as failing.
-    failed_in: Option<u64>,
-    /// The round in which another node was first seen to pass.
-    peer_passed_in: Option<u64>,
-    evidence: Evidence,
+struct VipProbeState {
+    /// The number of the last round in which this VIP was probed.
+    last_probed_round: u64,
+    /// Whether any probe got a reply in the VIP's last completed round.
+    replied_in_last_round: bool,
+    /// The backends whose probes get no reply, by backend address.
+    failing_backends: BTreeMap<SocketAddr, ProbeLoss>,
+    /// Whether another node reports a failure for this VIP. If so, this node probes it in every
+    /// round until it is verified.
+    peer_reports_failure: bool,
+    /// The number of the last round in which the VIP counted as failing.
+    last_failed_round: Option<u64>,
+    /// The number of the round in which another node first reported that this VIP passed.
+    peer_passed_round: Option<u64>,
+    verification: VerificationProgress,
 }
 
-/// The rounds without loss since the last failure, here or on another node.
+/// Progress in verifying a VIP after a failure on this or another node, measured in rounds without
+/// a lost probe.
 #[derive(Default)]
-struct Evidence {
-    rounds: u8,
-    backends: BTreeSet<SocketAddr>,
-    /// The number of backends that had answered before the last round.
-    known: usize,
-    /// Whether the rounds have reached every backend, as far as one can tell.
-    verified: bool,
+struct VerificationProgress {
+    successful_rounds: u8,
+    replying_backends: BTreeSet<SocketAddr>,
+    /// The number of backends that had replied before the latest round.
+    previous_backend_count: usize,
+    /// Whether the probes have probably reached every backend: a round found no new one, or the
+    /// round limit was reached.
+    is_verified: bool,
 }
 
-impl Found {
+impl VipProbeState {
     fn is_failing(&self) -> bool {
-        self.lost.values().any(|lost| lost.rounds >= LOST)
+        self.failing_backends
+            .values()
+            .any(|loss| loss.lossy_rounds >= LOSSY_ROUNDS_BEFORE_FAILING)
     }
 
-    /// Whether there is a reason to distrust the address that no test has removed yet.
-    fn is_unverified(&self, round: u64) -> bool {
-        let on_probation = self.failed_in.is_some_and(|last| round < last + PROBATION);
-        (self.suspected || on_probation) && !self.evidence.verified
+    /// Returns whether the VIP has failed recently, on this node or on a peer, and probes have not
+    /// verified it since.
+    fn needs_verification(&self, round: u64) -> bool {
+        let on_probation = self
+            .last_failed_round
+            .is_some_and(|failed_round| round < failed_round + PROBATION_ROUNDS);
+        (self.peer_reports_failure || on_probation) && !self.verification.is_verified
     }
 
-    fn end_round(&mut self, round: u64) {
+    fn update_verification_after_round(&mut self, round: u64) {
         if self.is_failing() {
-            self.failed_in = Some(round);
+            self.last_failed_round = Some(round);
         }
-        let is_needed = self.is_unverified(round);
-        let evidence = &mut self.evidence;
-        if !self.lost.is_empty() {
-            *evidence = Evidence::default();
-        } else if self.served && is_needed {
-            evidence.rounds += 1;
-            evidence.verified =
-                evidence.backends.len() == evidence.known || evidence.rounds >= MAX_PASSES;
-            evidence.known = evidence.backends.len();
+        let needs_verification = self.needs_verification(round);
+        let verification = &mut self.verification;
+        if !self.failing_backends.is_empty() {
+            *verification = VerificationProgress::default();
+        } else if self.replied_in_last_round && needs_verification {
+            verification.successful_rounds += 1;
+            verification.is_verified = verification.replying_backends.len()
+                == verification.previous_backend_count
+                || verification.successful_rounds >= MAX_VERIFICATION_ROUNDS;
+            verification.previous_backend_count = verification.replying_backends.len();
         }
-        if !is_needed || evidence.verified {
-            evidence.backends.clear();
-            evidence.known = 0;
+        if !needs_verification || verification.is_verified {
+            verification.replying_backends.clear();
+            verification.previous_backend_count = 0;
         }
     }
 }
 
+/// The record of lost path probes to one backend.
 #[derive(Default)]
-struct Lost {
-    /// Rounds in a row in which a trip to this backend did.
-    rounds: u8,
-    /// The last one of them.
-    last: u64,
-    /// Where they get lost.
+struct ProbeLoss {
+    /// The number of rounds in which a probe to this backend was lost since its last reply.
+    lossy_rounds: u8,
+    /// The number of the last round in which a probe to this backend was lost.
+    last_lossy_round: u64,
+    /// A message that explains where the probes are lost, and how to fix that.
     reason: String,
-    /// No client can get an answer: the test itself cannot be to blame, nor a rule for some clients.
-    certain: bool,
+    /// Whether the loss certainly affects all clients, and cannot be caused by the probe itself or
+    /// by a firewall rule for particular clients.
+    affects_all_clients: bool,
 }
 
-impl Trips {
-    /// Decides which addresses this node steps back from. `peers` is `None` if it is alone.
+impl PathProber {
+    /// Decides which VIPs are degraded or failed on this node. `peer_results` is `None` if there is
+    /// no other member.
     ///
-    /// An owner keeps a failing address until another node has passed the test. A fault of the Service
-    /// itself fails on every node, and moving the address would only break more connections.
-    pub(crate) fn judge(
+    /// An owner keeps a failing VIP until another node has passed the probes. A fault of the
+    /// Service itself fails on every node, and moving the VIP would only break more connections.
+    pub(crate) fn evaluate_results(
         &mut self,
-        peers: Option<&PeerResults>,
+        peer_results: Option<&PeerProbeResults>,
         owns: impl Fn(IpAddr) -> bool,
-    ) -> Judgement {
-        let dead: BTreeSet<IpAddr> = self.dead().map(|(ip, _)| ip).collect();
-        for ip in peers.iter().flat_map(|peers| &peers.failed) {
-            self.found.entry(*ip).or_default();
+    ) -> ProbeEvaluation {
+        let unreachable: BTreeSet<IpAddr> = self.unreachable_vips().map(|(ip, _)| ip).collect();
+        for ip in peer_results
+            .iter()
+            .flat_map(|peer_results| &peer_results.failed_vips)
+        {
+            self.state_by_vip.entry(*ip).or_default();
         }
-        let mut judgement = Judgement::default();
-        for (&ip, found) in &mut self.found {
-            let suspected = peers.is_some_and(|peers| peers.failed.contains(&ip));
-            if suspected && !found.suspected {
-                found.evidence = Evidence::default();
+        let mut evaluation = ProbeEvaluation::default();
+        for (&ip, vip_state) in &mut self.state_by_vip {
+            let peer_reports_failure =
+                peer_results.is_some_and(|peer_results| peer_results.failed_vips.contains(&ip));
+            if peer_reports_failure && !vip_state.peer_reports_failure {
+                vip_state.verification = VerificationProgress::default();
             }
-            found.suspected = suspected;
-            let peer_passed = peers.is_some_and(|peers| peers.passed.contains(&ip));
-            found.peer_passed_in = peer_passed.then(|| found.peer_passed_in.unwrap_or(self.rounds));
+            vip_state.peer_reports_failure = peer_reports_failure;
+            let peer_passed =
+                peer_results.is_some_and(|peer_results| peer_results.passed_vips.contains(&ip));
+            vip_state.peer_passed_round =
+                peer_passed.then(|| vip_state.peer_passed_round.unwrap_or(self.round_count));
 
-            let failing = found.is_failing();
-            let keeps = peers.is_some() && owns(ip);
-            let doubted = if keeps {
-                // A failure from before the peer's pass may be one that has just been repaired.
-                let since = found.peer_passed_in.unwrap_or(u64::MAX);
-                failing && found.lost.values().any(|lost| lost.last > since)
+            let failing = vip_state.is_failing();
+            let owns_with_peers = peer_results.is_some() && owns(ip);
+            let is_degraded = if owns_with_peers {
+                // Count only losses after the peer's pass. An earlier loss may be due to a fault
+                // that has just been repaired.
+                let peer_passed_round = vip_state.peer_passed_round.unwrap_or(u64::MAX);
+                failing
+                    && vip_state
+                        .failing_backends
+                        .values()
+                        .any(|loss| loss.last_lossy_round > peer_passed_round)
             } else {
-                failing || found.is_unverified(self.rounds)
+                failing || vip_state.needs_verification(self.round_count)
             };
-            let is_overdue = found.lost.values().any(|lost| lost.rounds >= GIVE_UP);
-            if doubted {
-                judgement.doubted.insert(ip);
+            let is_overdue = vip_state
+                .failing_backends
+                .values()
+                .any(|loss| loss.lossy_rounds >= LOSSY_ROUNDS_BEFORE_RELEASE);
+            if is_degraded {
+                evaluation.degraded_vips.insert(ip);
             }
-            if dead.contains(&ip) && (!keeps || doubted || is_overdue) {
-                judgement.dead.insert(ip);
+            if unreachable.contains(&ip) && (!owns_with_peers || is_degraded || is_overdue) {
+                evaluation.failed_vips.insert(ip);
             }
-            if failing || suspected && found.evidence.verified {
-                judgement.results.insert(ip, !failing);
+            if failing || peer_reports_failure && vip_state.verification.is_verified {
+                evaluation.results_to_gossip.insert(ip, !failing);
             }
         }
-        judgement
+        evaluation
     }
 
-    /// Whether an address needs a test in every round.
-    fn is_urgent(&self, ip: &IpAddr) -> bool {
-        let found = self.found.get(ip);
-        found.is_none_or(|found| !found.lost.is_empty() || found.is_unverified(self.rounds))
-    }
-
-    /// The addresses at which clients get no answer from this node, and why.
-    pub(crate) fn doubts(&self) -> impl Iterator<Item = (IpAddr, &str)> {
-        self.found.iter().filter_map(|(ip, found)| {
-            let lost = found.lost.values().find(|it| it.rounds >= LOST)?;
-            Some((*ip, lost.reason.as_str()))
+    /// Returns whether a VIP must be probed in every round, because it is new, loses probes or
+    /// needs verification.
+    fn needs_urgent_probe(&self, ip: &IpAddr) -> bool {
+        let vip_state = self.state_by_vip.get(ip);
+        vip_state.is_none_or(|vip_state| {
+            !vip_state.failing_backends.is_empty() || vip_state.needs_verification(self.round_count)
         })
     }
 
-    /// The addresses at which no client can get an answer from this node, and why.
-    pub(crate) fn dead(&self) -> impl Iterator<Item = (IpAddr, &str)> {
-        self.doubts().filter(|(ip, _)| {
-            let found = &self.found[ip];
-            !found.served && found.lost.values().all(|it| it.certain)
+    /// Returns the VIPs whose probes to some backend are repeatedly lost, each with the reason.
+    pub(crate) fn failing_vips(&self) -> impl Iterator<Item = (IpAddr, &str)> {
+        self.state_by_vip.iter().filter_map(|(ip, vip_state)| {
+            let loss = vip_state
+                .failing_backends
+                .values()
+                .find(|loss| loss.lossy_rounds >= LOSSY_ROUNDS_BEFORE_FAILING)?;
+            Some((*ip, loss.reason.as_str()))
         })
     }
 
-    /// Why none can get an answer at this address, if so.
-    pub(crate) fn why_dead(&self, ip: IpAddr) -> Option<&str> {
-        self.dead().find_map(|(it, why)| (it == ip).then_some(why))
+    /// Returns the VIPs that no client can reach through this node, each with the reason.
+    pub(crate) fn unreachable_vips(&self) -> impl Iterator<Item = (IpAddr, &str)> {
+        self.failing_vips().filter(|(ip, _)| {
+            let vip_state = &self.state_by_vip[ip];
+            !vip_state.replied_in_last_round
+                && vip_state
+                    .failing_backends
+                    .values()
+                    .all(|loss| loss.affects_all_clients)
+        })
     }
 
-    /// Why clients get no answer from this backend, if so.
-    pub(crate) fn reason(&self, backend: SocketAddr) -> Option<&str> {
-        let lost = self.found.values().find_map(|it| it.lost.get(&backend));
-        lost.map(|it| it.reason.as_str())
+    /// Returns the reason why no client can reach the VIP through this node, or `None` if it is not
+    /// unreachable.
+    pub(crate) fn unreachable_reason(&self, ip: IpAddr) -> Option<&str> {
+        self.unreachable_vips()
+            .find_map(|(vip, reason)| (vip == ip).then_some(reason))
     }
 
-    /// Waits for a round to end, for ever where there is none. Cancel safe.
-    pub(crate) async fn made(&mut self) -> Vec<(IpAddr, Outcome)> {
-        let Some(round) = &mut self.under_way else {
+    /// Returns the reason why probes to this backend are lost, or `None` if they are not.
+    pub(crate) fn backend_failure_reason(&self, backend: SocketAddr) -> Option<&str> {
+        let loss = self
+            .state_by_vip
+            .values()
+            .find_map(|vip_state| vip_state.failing_backends.get(&backend));
+        loss.map(|loss| loss.reason.as_str())
+    }
+
+    /// Waits for the running round of probes and returns its results. Never completes if no round
+    /// is running. Cancel safe.
+    pub(crate) async fn wait_for_round_results(&mut self) -> Vec<(IpAddr, ProbeOutcome)> {
+        let Some(round) = &mut self.running_round else {
             return std::future::pending().await;
         };
         let outcomes = round.await.unwrap_or_else(|error| {
-            tracing::error!("trying addresses as a client: {error}");
+            tracing::error!("sending path probes: {error}");
             Vec::new()
         });
-        self.under_way = None;
+        self.running_round = None;
         outcomes
     }
 
-    pub(crate) fn is_due(&self, there: &BTreeSet<IpAddr>) -> bool {
-        let known = |ip| !self.is_urgent(ip);
-        let pause = if there.iter().all(known) { OFTEN } else { SOON };
-        self.under_way.is_none() && self.last.is_none_or(|last| last.elapsed() >= pause)
-    }
-
-    /// The ports from which each address is tried in this round.
-    pub(crate) fn ports(&self) -> impl Iterator<Item = u16> + use<> {
-        let first = self.rounds * TRIPS;
-        let last = u64::from(LAST_PORT);
-        (first..first + TRIPS).map(move |n| 1 + (n % last) as u16)
-    }
-
-    /// Those whose turn it is.
-    pub(crate) fn next(&mut self, there: &BTreeSet<IpAddr>) -> Vec<IpAddr> {
-        self.found.retain(|ip, _| there.contains(ip));
-        let mut turn: Vec<IpAddr> = there.iter().copied().collect();
-        let last = |ip: &IpAddr| {
-            self.found
-                .get(ip)
-                .map(|found| (!self.is_urgent(ip), found.round))
+    pub(crate) fn is_round_due(&self, announceable: &BTreeSet<IpAddr>) -> bool {
+        let is_routine = |ip| !self.needs_urgent_probe(ip);
+        let interval = if announceable.iter().all(is_routine) {
+            PROBE_INTERVAL
+        } else {
+            URGENT_PROBE_INTERVAL
         };
-        turn.sort_by_key(last);
-        turn.truncate(AT_ONCE);
-        self.last = Some(Instant::now());
-        self.rounds += 1;
-        for ip in &turn {
-            self.found.entry(*ip).or_default().round = self.rounds;
-        }
-        turn
+        self.running_round.is_none()
+            && self
+                .last_round_started_at
+                .is_none_or(|started_at| started_at.elapsed() >= interval)
     }
 
-    /// Takes note of how trips went to what backends there are.
-    pub(crate) fn note(
+    /// Returns the source ports for this round's probes. They change with every round.
+    pub(crate) fn source_ports(&self) -> impl Iterator<Item = u16> + use<> {
+        let first = self.round_count * PROBES_PER_VIP;
+        let last = u64::from(LAST_PORT);
+        (first..first + PROBES_PER_VIP).map(move |n| 1 + (n % last) as u16)
+    }
+
+    /// Starts a new round and returns the VIPs to probe in it: new and urgent VIPs first, then
+    /// those probed least recently.
+    pub(crate) fn begin_round(&mut self, announceable: &BTreeSet<IpAddr>) -> Vec<IpAddr> {
+        self.state_by_vip.retain(|ip, _| announceable.contains(ip));
+        let mut vips: Vec<IpAddr> = announceable.iter().copied().collect();
+        let priority = |ip: &IpAddr| {
+            self.state_by_vip
+                .get(ip)
+                .map(|vip_state| (!self.needs_urgent_probe(ip), vip_state.last_probed_round))
+        };
+        vips.sort_by_key(priority);
+        vips.truncate(MAX_VIPS_PER_ROUND);
+        self.last_round_started_at = Some(Instant::now());
+        self.round_count += 1;
+        for ip in &vips {
+            self.state_by_vip.entry(*ip).or_default().last_probed_round = self.round_count;
+        }
+        vips
+    }
+
+    /// Records the results of a round of probes, and drops the loss records of backends that are no
+    /// longer in `backends`.
+    pub(crate) fn record_round_results(
         &mut self,
-        outcomes: Vec<(IpAddr, Outcome)>,
+        outcomes: Vec<(IpAddr, ProbeOutcome)>,
         backends: &BTreeSet<SocketAddr>,
         links: &Links,
-        wanted: &[Interfaces],
+        selectors: &[InterfaceSelector],
     ) {
         let tested: BTreeSet<IpAddr> = outcomes.iter().map(|(ip, _)| *ip).collect();
         for ip in &tested {
-            self.found.entry(*ip).or_default().served = false;
+            self.state_by_vip
+                .entry(*ip)
+                .or_default()
+                .replied_in_last_round = false;
         }
         for (ip, outcome) in outcomes {
-            let found = self.found.entry(ip).or_default();
+            let vip_state = self.state_by_vip.entry(ip).or_default();
             match outcome {
-                Outcome::Works(backend) => {
-                    found.served = true;
-                    found.lost.remove(&backend);
-                    found.evidence.backends.insert(backend);
+                ProbeOutcome::Succeeded(backend) => {
+                    vip_state.replied_in_last_round = true;
+                    vip_state.failing_backends.remove(&backend);
+                    vip_state.verification.replying_backends.insert(backend);
                 }
-                Outcome::Unknown => {}
-                Outcome::Lost { backend, after, by } => {
-                    let lost = found.lost.entry(backend).or_default();
-                    lost.reason = reason((ip, backend), (after, by), links, wanted);
-                    lost.certain = matches!(after, Seen::LeavingBy(_));
-                    if lost.last != self.rounds {
-                        lost.last = self.rounds;
-                        lost.rounds = lost.rounds.saturating_add(1);
-                        if lost.rounds == LOST {
-                            tracing::warn!("{}", lost.reason);
+                ProbeOutcome::Inconclusive => {}
+                ProbeOutcome::Lost {
+                    backend,
+                    last_seen,
+                    dropped_by,
+                } => {
+                    let loss = vip_state.failing_backends.entry(backend).or_default();
+                    loss.reason = describe_probe_loss(
+                        (ip, backend),
+                        (last_seen, dropped_by),
+                        links,
+                        selectors,
+                    );
+                    loss.affects_all_clients = matches!(last_seen, LastSeen::ReplyLeftVia(_));
+                    if loss.last_lossy_round != self.round_count {
+                        loss.last_lossy_round = self.round_count;
+                        loss.lossy_rounds = loss.lossy_rounds.saturating_add(1);
+                        if loss.lossy_rounds == LOSSY_ROUNDS_BEFORE_FAILING {
+                            tracing::warn!("{}", loss.reason);
                         }
                     }
                 }
             }
-            found.lost.retain(|backend, _| backends.contains(backend));
+            vip_state
+                .failing_backends
+                .retain(|backend, _| backends.contains(backend));
         }
         for ip in tested {
-            self.found.entry(ip).or_default().end_round(self.rounds);
+            self.state_by_vip
+                .entry(ip)
+                .or_default()
+                .update_verification_after_round(self.round_count);
         }
     }
 }
 
-/// Where packets get lost, and the remedy.
-fn reason(
+/// Formats a message that explains where probes to a backend are lost, and how to fix that.
+fn describe_probe_loss(
     (ip, backend): (IpAddr, SocketAddr),
-    (after, by): (Seen, Option<String>),
+    (last_seen, dropped_by): (LastSeen, Option<String>),
     links: &Links,
-    wanted: &[Interfaces],
+    selectors: &[InterfaceSelector],
 ) -> String {
-    let by = by.map_or_else(String::new, |by| format!(", by {by}"));
-    let lost = format!("clients of {ip} get no answer from backend {backend}");
-    match after {
-        Seen::Arriving => format!(
-            "{lost}: this host drops their packets to it{by}; have its firewall accept what it \
+    let dropped_by = dropped_by.map_or_else(String::new, |dropper| format!(", by {dropper}"));
+    let summary = format!("clients of {ip} get no answer from backend {backend}");
+    match last_seen {
+        LastSeen::ProbeArrived => format!(
+            "{summary}: this host drops their packets to it{dropped_by}; have its firewall accept what it \
              forwards to {}, see `nft list ruleset` or `iptables-save`",
             backend.ip()
         ),
-        Seen::SentOn => format!(
-            "{lost}, though it answers this host: a firewall behind this host drops their packets; \
+        LastSeen::ProbeForwarded => format!(
+            "{summary}, though it answers this host: a firewall behind this host drops their packets; \
              have it accept them, or look for a NetworkPolicy"
         ),
-        Seen::Answered => format!(
-            "{lost}: this host drops its answers{by}; have its firewall accept what comes from {}, see \
+        LastSeen::ReplyArrived => format!(
+            "{summary}: this host drops its answers{dropped_by}; have its firewall accept what comes from {}, see \
              `nft list ruleset` or `iptables-save`",
             backend.ip()
         ),
-        Seen::LeavingBy(index) => {
-            // The answer is also seen on the port of a bridge or bond, where attaching would not help.
-            let link = links.all.get(&index);
-            let master = link.and_then(|link| links.all.get(&link.master?));
+        LastSeen::ReplyLeftVia(index) => {
+            // The reply is also seen on the port of a bridge or bond, where attaching would not
+            // help, so name the master device.
+            let link = links.by_index.get(&index);
+            let master = link.and_then(|link| links.by_index.get(&link.master?));
             let link = master
                 .filter(|master| master.kind != LinkKind::Vrf)
                 .or(link);
             let name = link.map_or("another", |link| &link.name);
-            let arguments = interfaces::arguments_to_add(wanted, name);
+            let arguments = interfaces::arguments_to_add_interface(selectors, name);
             format!(
-                "{lost}: its answers leave by interface {name}, which Naru is not attached to; add \
+                "{summary}: its answers leave by interface {name}, which Naru is not attached to; add \
                  {arguments}, or correct the routes (`ip rule`, `ip route`)"
             )
         }

@@ -1,4 +1,5 @@
-//! Which addresses routers are told: those that this node serves, whoever else does.
+//! Selects the routes to advertise to each BGP peer. A node advertises every VIP that it serves,
+//! without an election.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,177 +8,204 @@ use std::{
 
 use ipnet::IpNet;
 use kube_core::{Selector, SelectorExt};
-use lb_model::{Desired, Labels, RouteAttributes, ServiceName};
+use lb_model::{DesiredState, Labels, RouteAttributes, ServiceName};
 
-use crate::bgp::{Orders, SessionStatus, Speaker};
+use crate::bgp::{RouteExport, SessionStatus, Speaker};
 
-/// Seconds that a session may take to begin.
-const OUTAGE: u64 = 5;
+/// Seconds for which a BGP session may be down, for example while it connects, before an outage is
+/// reported.
+const OUTAGE_THRESHOLD_SECS: u64 = 5;
 
-/// A session that is down.
-pub(crate) struct Outage {
-    pub(crate) router: String,
-    /// Cause and remedy.
-    pub(crate) text: String,
-    /// Whether one of its addresses is told to no other router.
-    pub(crate) is_total: bool,
+/// A BGP session that has been down long enough to be reported.
+pub(crate) struct BgpOutage {
+    pub(crate) peer_name: String,
+    /// A message for the operator, with the cause and the remedy.
+    pub(crate) message: String,
+    /// Whether a VIP meant for this peer is advertised over no other working session.
+    pub(crate) leaves_vip_unadvertised: bool,
 }
 
-/// The routers that this node speaks to.
+/// This node's BGP sessions, and the VIPs that it advertises over them.
 #[derive(Debug, Default)]
-pub(crate) struct Routers {
+pub(crate) struct BgpAdvertiser {
     speaker: Speaker,
-    /// Where this node is reached, of each family one on each interface, by its index.
-    pub(crate) addresses: Vec<(u32, IpAddr)>,
-    /// The same for each VRF of this node, by its name.
-    pub(crate) vrfs: BTreeMap<String, Vec<(u32, IpAddr)>>,
-    /// The addresses that routers are told, with the routers' names.
-    pub(crate) told: BTreeMap<IpAddr, BTreeSet<String>>,
-    /// The addresses whose connections may have come by this node.
-    known: BTreeSet<IpAddr>,
+    /// This node's candidate next-hop addresses: one per client-facing interface and address
+    /// family, each with the interface index.
+    pub(crate) local_addresses: Vec<(u32, IpAddr)>,
+    /// This node's candidate next-hop addresses in each VRF, by VRF name, each with the interface
+    /// index.
+    pub(crate) local_addresses_by_vrf: BTreeMap<String, Vec<(u32, IpAddr)>>,
+    /// The VIPs currently advertised, each with the names of the BGP peers that it is advertised
+    /// to.
+    pub(crate) advertised_vips: BTreeMap<IpAddr, BTreeSet<String>>,
+    /// The VIPs that this node has advertised or inherited from the previous agent, so that their
+    /// connections may have passed through it.
+    previously_advertised_vips: BTreeSet<IpAddr>,
 }
 
-impl Routers {
-    /// Those of an agent that finds these addresses in force.
-    pub(crate) fn new(known: BTreeSet<IpAddr>) -> Self {
+impl BgpAdvertiser {
+    /// Creates the advertiser, given the VIPs that the previous agent left in the maps.
+    pub(crate) fn new(inherited_vips: BTreeSet<IpAddr>) -> Self {
         Self {
-            known,
+            previously_advertised_vips: inherited_vips,
             ..Self::default()
         }
     }
 
-    /// Takes note of the addresses that routers are to know of; gives those whose connections have come by
-    /// other nodes alone.
-    pub(crate) fn gain(&mut self, told: &BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
-        let gained = told.difference(&self.known).copied().collect();
-        self.known.extend(&gained);
+    /// Records that `vips` are about to be advertised. Returns those advertised for the first time,
+    /// whose existing connections have only passed through other nodes.
+    pub(crate) fn record_newly_advertised(&mut self, vips: &BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
+        let gained = vips
+            .difference(&self.previously_advertised_vips)
+            .copied()
+            .collect();
+        self.previously_advertised_vips.extend(&gained);
         gained
     }
 
-    /// Tells every router what it is to know, of the `allowed` addresses. A node that is
-    /// `leaving` is to get no packets any more, unless routers keep its routes over a restart.
-    pub(crate) fn tell(
+    /// Updates the BGP sessions, and the routes for the `allowed` VIPs that each peer receives. A
+    /// node that is `leaving` withdraws its routes, except from peers with graceful restart.
+    pub(crate) fn advertise_routes(
         &mut self,
-        desired: &Desired,
-        node: &Labels,
+        desired_with_addresses: &DesiredState,
+        node_labels: &Labels,
         leaving: bool,
         allowed: &BTreeSet<IpAddr>,
     ) {
-        let first = self.addresses.iter().find_map(|(_, it)| match it {
-            IpAddr::V4(ip) => Some(*ip),
-            IpAddr::V6(_) => None,
-        });
-        let mut told: BTreeMap<IpAddr, BTreeSet<String>> = BTreeMap::new();
-        let spoken_to = desired.routers.iter();
-        let spoken_to = spoken_to.filter(|(_, it)| any_of(&it.node_selectors, node));
-        let wanted = spoken_to.filter_map(|(name, router)| {
-            let (served, addresses) = routes(desired, node, name, |ip| allowed.contains(&ip));
-            // A router forgets what it kept over a restart once a session has begun. And beside MetalLB one
-            // that needs nothing of this node would be asked for a second session.
-            let stays = || {
-                let has_any = !routes(desired, node, name, |_| true).0.is_empty();
-                self.speaker.speaks_to(name) && has_any
+        let router_id = self
+            .local_addresses
+            .iter()
+            .find_map(|(_, address)| match address {
+                IpAddr::V4(ip) => Some(*ip),
+                IpAddr::V6(_) => None,
+            });
+        let mut advertised: BTreeMap<IpAddr, BTreeSet<String>> = BTreeMap::new();
+        let selected_peers = desired_with_addresses.bgp_peers.iter();
+        let selected_peers =
+            selected_peers.filter(|(_, peer)| selectors_match(&peer.node_selectors, node_labels));
+        let sessions = selected_peers.filter_map(|(name, peer)| {
+            let (allowed_routes, vips) =
+                routes_for_peer(desired_with_addresses, node_labels, name, |ip| {
+                    allowed.contains(&ip)
+                });
+            // Open no session until there is a route to advertise. A peer drops the routes retained
+            // by graceful restart once a new session starts. Also, if MetalLB runs on this node,
+            // the peer would be asked for a needless second session.
+            let keeps_session = || {
+                let has_configured_routes =
+                    !routes_for_peer(desired_with_addresses, node_labels, name, |_| true)
+                        .0
+                        .is_empty();
+                self.speaker.has_session(name) && has_configured_routes
             };
-            if served.is_empty() && !stays() {
+            if allowed_routes.is_empty() && !keeps_session() {
                 return None;
             }
-            let routes = match leaving && !router.restarts_gracefully {
+            let routes = match leaving && !peer.graceful_restart {
                 true => BTreeMap::new(),
                 false => {
-                    for ip in addresses {
-                        told.entry(ip).or_default().insert(name.clone());
+                    for ip in vips {
+                        advertised.entry(ip).or_default().insert(name.clone());
                     }
-                    served
+                    allowed_routes
                 }
             };
-            let addresses = match &router.vrf {
-                None => Some(&self.addresses),
-                Some(vrf) => self.vrfs.get(vrf),
+            let addresses = match &peer.vrf {
+                None => Some(&self.local_addresses),
+                Some(vrf) => self.local_addresses_by_vrf.get(vrf),
             };
-            let orders = Orders {
+            let advertisement = RouteExport {
                 routes,
-                id: first,
-                addresses: addresses.cloned(),
+                default_router_id: router_id,
+                local_addresses: addresses.cloned(),
             };
-            Some((name.clone(), (router.clone(), orders)))
+            Some((name.clone(), (peer.clone(), advertisement)))
         });
-        let wanted = wanted.collect();
-        self.speaker.follow(wanted);
-        self.told = told;
+        let sessions = sessions.collect();
+        self.speaker.sync_sessions(sessions);
+        self.advertised_vips = advertised;
     }
 
-    /// How the sessions stand.
-    pub(crate) fn status(&self) -> Vec<SessionStatus> {
+    /// Returns the state of each BGP session.
+    pub(crate) fn session_statuses(&self) -> Vec<SessionStatus> {
         self.speaker.status()
     }
 
-    /// The sessions that have been down for a while.
-    pub(crate) fn outages(&self) -> impl Iterator<Item = Outage> {
-        let mut down = self.status();
-        down.retain(|it| !it.established && it.since >= OUTAGE);
-        let names: BTreeSet<String> = down.iter().map(|it| it.name.clone()).collect();
-        down.into_iter().map(move |it| {
-            let mut told = self.told.values();
-            let why = it.error.as_deref().unwrap_or("no answer");
-            Outage {
-                is_total: told.any(|to| to.contains(&it.name) && to.is_subset(&names)),
-                text: format!(
-                    "BGP with {} ({}) is down, so it sends no clients to this node: {why}; compare \
+    /// Returns the BGP sessions that have been down for at least `OUTAGE_THRESHOLD_SECS`.
+    pub(crate) fn session_outages(&self) -> impl Iterator<Item = BgpOutage> {
+        let mut down = self.session_statuses();
+        down.retain(|session| {
+            !session.established && session.state_age_secs >= OUTAGE_THRESHOLD_SECS
+        });
+        let down_peers: BTreeSet<String> =
+            down.iter().map(|session| session.name.clone()).collect();
+        down.into_iter().map(move |session| {
+            let mut peers_per_vip = self.advertised_vips.values();
+            let cause = session.error.as_deref().unwrap_or("no answer");
+            BgpOutage {
+                leaves_vip_unadvertised: peers_per_vip.any(|peers| peers.contains(&session.name) && peers.is_subset(&down_peers)),
+                message: format!(
+                    "BGP with {} ({}) is down, so it sends no clients to this node: {cause}; compare \
                      `naru bgp` with the router's configuration",
-                    it.name, it.address
+                    session.name, session.address
                 ),
-                router: it.name,
+                peer_name: session.name,
             }
         })
     }
 
-    /// Ends all sessions.
-    pub(crate) async fn stop(&mut self) {
+    /// Closes all BGP sessions.
+    pub(crate) async fn close_sessions(&mut self) {
         self.speaker.stop().await;
     }
 }
 
-/// What a router is told, and the addresses that this is about.
-fn routes(
-    desired: &Desired,
-    node: &Labels,
-    router: &String,
+/// Returns the prefixes and path attributes to advertise to one BGP peer, and the VIPs that they
+/// cover. Considers only the VIPs for which `serves` returns true.
+fn routes_for_peer(
+    desired_with_addresses: &DesiredState,
+    node_labels: &Labels,
+    peer_name: &String,
     serves: impl Fn(IpAddr) -> bool,
 ) -> (BTreeMap<IpNet, RouteAttributes>, BTreeSet<IpAddr>) {
     let mut routes: BTreeMap<IpNet, RouteAttributes> = BTreeMap::new();
-    let mut addresses = BTreeSet::new();
-    let nothing = Labels::new();
-    let balancers = desired.balancers.values();
+    let mut vips = BTreeSet::new();
+    let no_labels = Labels::new();
+    let balancers = desired_with_addresses.address_requests.values();
     let labels: BTreeMap<&ServiceName, &Labels> = balancers
-        .flat_map(|it| it.ports.keys().map(|port| (port, &it.labels)))
+        .flat_map(|balancer| balancer.ports.keys().map(|port| (port, &balancer.labels)))
         .collect();
-    for (name, service) in desired.services.iter() {
-        let labels = labels.get(name).copied().unwrap_or(&nothing);
-        let frontends = service.frontends.iter().map(|it| it.addr.ip());
+    for (name, service) in desired_with_addresses.services.iter() {
+        let labels = labels.get(name).copied().unwrap_or(&no_labels);
+        let frontends = service.frontends.iter().map(|frontend| frontend.addr.ip());
         for ip in frontends.filter(|ip| serves(*ip)) {
-            let about = desired.routes_of(ip).filter(|it| {
-                any_of(&it.node_selectors, node)
-                    && any_of(&it.service_selectors, labels)
-                    && (it.routers.is_empty() || it.routers.contains(router))
-            });
-            for advertisement in about {
-                let length = advertisement.lengths[usize::from(ip.is_ipv6())];
+            let matching =
+                desired_with_addresses
+                    .bgp_advertisements_for(ip)
+                    .filter(|advertisement| {
+                        selectors_match(&advertisement.node_selectors, node_labels)
+                            && selectors_match(&advertisement.service_selectors, labels)
+                            && (advertisement.peers.is_empty()
+                                || advertisement.peers.contains(peer_name))
+                    });
+            for advertisement in matching {
+                let length = advertisement.aggregation_lengths[usize::from(ip.is_ipv6())];
                 let Ok(net) = IpNet::new(ip, length) else {
                     continue;
                 };
-                addresses.insert(ip);
-                let all = routes.entry(net.trunc()).or_default();
-                let more = &advertisement.attributes;
-                all.local_pref = all.local_pref.max(more.local_pref);
-                all.prepends = all.prepends.max(more.prepends);
-                all.communities.extend(&more.communities);
+                vips.insert(ip);
+                let merged = routes.entry(net.trunc()).or_default();
+                let attributes = &advertisement.attributes;
+                merged.local_pref = merged.local_pref.max(attributes.local_pref);
+                merged.as_path_prepends = merged.as_path_prepends.max(attributes.as_path_prepends);
+                merged.communities.extend(&attributes.communities);
             }
         }
     }
-    (routes, addresses)
+    (routes, vips)
 }
 
-/// Whether some selector selects it; without any, all are selected.
-fn any_of(selectors: &[Selector], labels: &Labels) -> bool {
-    selectors.is_empty() || selectors.iter().any(|it| it.matches(labels))
+/// Returns whether any selector matches `labels`. An empty list of selectors matches everything.
+fn selectors_match(selectors: &[Selector], labels: &Labels) -> bool {
+    selectors.is_empty() || selectors.iter().any(|selector| selector.matches(labels))
 }

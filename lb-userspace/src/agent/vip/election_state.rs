@@ -1,8 +1,9 @@
-//! Which addresses this node announces, and why not the others.
+//! Decides which VIPs this node announces on the LAN, and records why it does not announce the
+//! others.
 //!
-//! An address is claimed by the node that is elected for it, once the datapath behind it was
-//! seen to work there, and once no other node announces it any more. It is given up at once
-//! when another node is elected, or when the datapath has failed for several checks.
+//! The elected node claims a VIP once a dry run has shown that its datapath works, and once no
+//! other node announces the VIP. It releases the VIP as soon as another node is elected, or after
+//! several consecutive failed checks.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,343 +11,427 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lb_model::{Desired, Labels, Node, TrafficPolicy};
-use lb_node::announce::{Carries, Claims};
+use lb_model::{DesiredState, Labels, Node, TrafficPolicy};
+use lb_node::announce::{AnnounceAbility, Claims};
 
-use super::unannounced::Unannounced;
+use super::unannounced::UnannouncedVips;
 use crate::{
     agent::{
         Options,
         host::links::Links,
-        peer::{members::Cluster, reachability::Peers},
-        selftest::dry_run::Proofs,
+        peer::{members::GossipState, reachability::ForwardingPeers},
+        selftest::dry_run::DryRunChecks,
     },
-    election::{self, Field, Standing, Subject},
+    election::{self, ElectionContext, MemberElectionState, VipGroup},
 };
 
-/// How long another node that announces an address usually takes to let go of it, at most.
-const YIELD: Duration = Duration::from_secs(1);
+/// Time within which another node is expected to release a VIP after losing the election for it.
+const VIP_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What this node announces, and what it could.
+/// This node's state in the VIP elections: the VIPs that it claims, cannot serve, or disputes with
+/// other nodes.
 #[derive(Debug, Default)]
-pub(crate) struct Ownership {
-    /// In force.
-    pub(crate) claims: Claims,
-    /// What this node was to announce, as far as the source says, and cannot.
-    withheld: BTreeSet<IpAddr>,
-    /// At which clients get no answer from this node: others have them, if they can.
-    pub(crate) doubted: BTreeSet<IpAddr>,
-    /// At which none can get an answer from this node.
-    pub(crate) dead: BTreeSet<IpAddr>,
-    /// The self-test results that this node gossips: whether each address passed.
-    pub(crate) self_tests: BTreeMap<IpAddr, bool>,
-    pub(crate) proofs: Proofs,
-    /// Addresses that this node is elected for and that others announce, and since when.
-    contested: BTreeMap<IpAddr, Contest>,
-    /// Addresses that another node announces beside this one.
-    rivals: BTreeSet<IpAddr>,
-    /// What no node announces.
-    pub(crate) unannounced: Unannounced,
-    /// Which other node announced an address last.
-    claimants: BTreeMap<IpAddr, String>,
+pub(crate) struct ElectionState {
+    /// The VIPs that this node currently announces, each with its interfaces.
+    pub(crate) claimed_vips: Claims,
+    /// The VIPs that this node is eligible for by configuration, but currently cannot serve.
+    unavailable_vips: BTreeSet<IpAddr>,
+    /// The VIPs whose path probes fail or are not yet verified on this node. Elections prefer other
+    /// nodes for them.
+    pub(crate) degraded_vips: BTreeSet<IpAddr>,
+    /// The VIPs that, according to path probes, no client can reach through this node. This node
+    /// must not announce them.
+    pub(crate) failed_vips: BTreeSet<IpAddr>,
+    /// The path probe results that this node gossips: whether each VIP passed.
+    pub(crate) path_probe_results: BTreeMap<IpAddr, bool>,
+    pub(crate) dry_run_checks: DryRunChecks,
+    /// The VIPs that this node is elected for but another node still announces.
+    contested_vips: BTreeMap<IpAddr, OwnershipDispute>,
+    /// The VIPs that both this node and another node announce. Each is announced again when the
+    /// other node stops.
+    doubly_announced_vips: BTreeSet<IpAddr>,
+    /// The VIPs that no node announces, with the reasons.
+    pub(crate) unannounced_vips: UnannouncedVips,
+    /// For each VIP, the name of the other node that most recently announced it.
+    last_remote_owners: BTreeMap<IpAddr, String>,
 }
 
-/// What elections go by, beside what this node announces.
-pub(crate) struct Ballot<'a> {
+/// The parts of the agent's state that the VIP elections read.
+pub(crate) struct LocalElectionInputs<'a> {
     pub(crate) options: &'a Options,
-    /// What services have as addresses; none before the first valid source.
-    pub(crate) assigned: Option<&'a Desired>,
+    /// The desired state with assigned addresses. `None` until the source has been valid once.
+    pub(crate) desired_with_addresses: Option<&'a DesiredState>,
     pub(crate) links: &'a Links,
-    pub(crate) cluster: &'a Cluster,
-    /// The addresses that this node may announce as far as its maps say.
-    pub(crate) there: &'a BTreeSet<IpAddr>,
+    pub(crate) gossip: &'a GossipState,
+    /// The VIPs that the BPF maps mark as eligible for announcement.
+    pub(crate) announceable_vips: &'a BTreeSet<IpAddr>,
 }
 
-/// The outcome of all elections for this node.
+/// The combined result of all VIP elections for this node.
 #[derive(Debug, Default)]
-struct Elected {
-    claims: Claims,
-    contested: BTreeMap<IpAddr, Contest>,
-    rivals: BTreeSet<IpAddr>,
+struct ElectionResults {
+    vips_to_claim: Claims,
+    contested_vips: BTreeMap<IpAddr, OwnershipDispute>,
+    doubly_announced_vips: BTreeSet<IpAddr>,
 }
 
-/// Another node that announces what this one is elected for.
+/// A dispute over a VIP that this node is elected for while another node announces it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Contest {
-    since: Instant,
-    other: String,
-    /// It takes longer than it could: it must see the election otherwise.
-    stuck: bool,
+struct OwnershipDispute {
+    started_at: Instant,
+    other_node: String,
+    /// Whether the other node has failed to release the VIP in time, which means that it computes a
+    /// different election result.
+    is_overdue: bool,
 }
 
-/// Of a source that knows no nodes.
+/// An empty node list, used while the source has never been valid.
 static NO_NODES: BTreeMap<String, Node> = BTreeMap::new();
-/// Of a node that no source knows.
+/// An empty label set, used for a node that the source does not list.
 static NO_LABELS: Labels = Labels::new();
 
-impl Contest {
-    fn text(&self, ip: IpAddr) -> String {
-        let other = &self.other;
+impl OwnershipDispute {
+    fn warning_message(&self, ip: IpAddr) -> String {
+        let other_node = &self.other_node;
         format!(
-            "{other} announces {ip}, but this node elects itself; use the same manifests and \
+            "{other_node} announces {ip}, but this node elects itself; use the same manifests and \
              options on both"
         )
     }
 }
 
-impl Ownership {
-    /// The addresses that other nodes have, or had last.
-    pub(crate) fn had_by_others(&self) -> impl Iterator<Item = &IpAddr> {
-        self.claimants.keys()
+impl ElectionState {
+    /// Returns the VIPs that another node announces now or has announced before.
+    pub(crate) fn vips_held_by_other_nodes(&self) -> impl Iterator<Item = &IpAddr> {
+        self.last_remote_owners.keys()
     }
 
-    /// Has everything that is announced announced once more.
-    pub(crate) fn repeat_all(&mut self) {
-        self.rivals = self.claims.keys().copied().collect();
+    /// Schedules every claimed VIP to be announced again after the next election.
+    pub(crate) fn schedule_reannouncement(&mut self) {
+        self.doubly_announced_vips = self.claimed_vips.keys().copied().collect();
     }
 
-    /// Everybody that stands for election.
-    pub(crate) fn members(&self, cluster: &Cluster) -> BTreeMap<String, Standing> {
-        let claims = self.claims.keys().copied().collect();
-        cluster.members(claims, self.withheld.clone(), self.doubted.clone())
+    /// Returns the election state of every member by name, including the current state of this
+    /// node.
+    pub(crate) fn member_election_states(
+        &self,
+        gossip: &GossipState,
+    ) -> BTreeMap<String, MemberElectionState> {
+        let claims = self.claimed_vips.keys().copied().collect();
+        gossip.member_election_states(
+            claims,
+            self.unavailable_vips.clone(),
+            self.degraded_vips.clone(),
+        )
     }
 
-    /// Works out anew what this node announces. Gives it with the addresses that are to be
-    /// announced once more, because another node announced them as well.
-    pub(crate) fn elect(&mut self, ballot: &Ballot<'_>) -> (Claims, BTreeSet<IpAddr>) {
-        let subjects = ballot.assigned.map(election::subjects).unwrap_or_default();
-        self.withheld = self.unserved(&subjects, ballot);
-        if !(ballot.options.announce && ballot.cluster.is_settled()) {
+    /// Runs the election for every VIP. Returns the VIPs that this node should claim, and the
+    /// subset that must be announced again because another node has stopped announcing them too.
+    pub(crate) fn run_elections(
+        &mut self,
+        inputs: &LocalElectionInputs<'_>,
+    ) -> (Claims, BTreeSet<IpAddr>) {
+        let vip_groups = inputs
+            .desired_with_addresses
+            .map(election::vip_groups)
+            .unwrap_or_default();
+        self.unavailable_vips = self.find_unavailable_vips(&vip_groups, inputs);
+        if !(inputs.options.announce_vips && inputs.gossip.is_converged()) {
             return Default::default();
         }
-        let subjects = ballot.with_inherited(subjects);
-        let members = self.members(ballot.cluster);
-        let winners = ballot.winners(&subjects, &members);
-        let field = ballot.field(&members);
-        let routed = |ip: IpAddr| {
-            let mut told = ballot.assigned.iter().flat_map(|it| it.routes_of(ip));
-            told.next().is_some()
+        let vip_groups = inputs.add_inherited_vips(vip_groups);
+        let members = self.member_election_states(inputs.gossip);
+        let winners = inputs.elect_owners(&vip_groups, &members);
+        let context = inputs.election_context(&members);
+        let has_bgp_advertisement = |ip: IpAddr| {
+            let mut advertisements =
+                inputs
+                    .desired_with_addresses
+                    .iter()
+                    .flat_map(|desired_with_addresses| {
+                        desired_with_addresses.bgp_advertisements_for(ip)
+                    });
+            advertisements.next().is_some()
         };
-        self.unannounced.follow(&subjects, &winners, &field, routed);
-        let Elected {
-            claims,
-            contested,
-            rivals,
-        } = self.elected(ballot, &subjects, &members, &winners);
-        let again = self.rivals.difference(&rivals);
-        let again = again
-            .filter(|ip| claims.contains_key(ip))
+        self.unannounced_vips.update_from_election(
+            &vip_groups,
+            &winners,
+            &context,
+            has_bgp_advertisement,
+        );
+        let ElectionResults {
+            vips_to_claim,
+            contested_vips,
+            doubly_announced_vips,
+        } = self.decide_claims(inputs, &vip_groups, &members, &winners);
+        let reannounce = self
+            .doubly_announced_vips
+            .difference(&doubly_announced_vips);
+        let reannounce = reannounce
+            .filter(|ip| vips_to_claim.contains_key(ip))
             .copied()
             .collect();
-        for (ip, contest) in contested.iter().filter(|(_, it)| it.stuck) {
-            if self.contested.get(ip).is_none_or(|it| !it.stuck) {
-                tracing::warn!("{}", contest.text(*ip));
+        for (ip, dispute) in contested_vips
+            .iter()
+            .filter(|(_, dispute)| dispute.is_overdue)
+        {
+            if self
+                .contested_vips
+                .get(ip)
+                .is_none_or(|previous| !previous.is_overdue)
+            {
+                tracing::warn!("{}", dispute.warning_message(*ip));
             }
         }
-        self.contested = contested;
-        self.rivals = rivals;
-        (claims, again)
+        self.contested_vips = contested_vips;
+        self.doubly_announced_vips = doubly_announced_vips;
+        (vips_to_claim, reannounce)
     }
 
-    fn elected(
+    /// Decides which of the VIPs that this node has won it can claim now, and which are disputed by
+    /// other nodes.
+    fn decide_claims(
         &self,
-        ballot: &Ballot<'_>,
-        subjects: &BTreeMap<IpAddr, Subject<'_>>,
-        members: &BTreeMap<String, Standing>,
+        inputs: &LocalElectionInputs<'_>,
+        vip_groups: &BTreeMap<IpAddr, VipGroup<'_>>,
+        members: &BTreeMap<String, MemberElectionState>,
         winners: &BTreeMap<IpAddr, String>,
-    ) -> Elected {
+    ) -> ElectionResults {
         let now = Instant::now();
-        let Ballot {
-            options, cluster, ..
-        } = ballot;
-        let me = &options.node;
-        let mut elected = Elected::default();
-        let nodes = ballot.field(members).nodes;
-        for &ip in ballot.there {
-            // A node's own address: its kernel answers.
-            if nodes.values().any(|it| it.addresses.contains(&ip)) {
+        let LocalElectionInputs {
+            options, gossip, ..
+        } = inputs;
+        let this_node = &options.node_name;
+        let mut results = ElectionResults::default();
+        let nodes = inputs.election_context(members).nodes;
+        for &ip in inputs.announceable_vips {
+            // Skip a node's own IP address, because that node's kernel answers for it.
+            if nodes.values().any(|node| node.addresses.contains(&ip)) {
                 continue;
             }
-            let interfaces = ballot.interfaces_for(ip, subjects.get(&ip));
-            if options.snat.addresses.contains(&ip) {
-                elected.claims.insert(ip, interfaces);
+            let interfaces = inputs.announcement_interfaces(ip, vip_groups.get(&ip));
+            if options.snat.dedicated_addresses.contains(&ip) {
+                results.vips_to_claim.insert(ip, interfaces);
                 continue;
             }
-            if cluster.leaving && !winners.contains_key(&ip) {
-                // Nobody else can: it is kept for the next agent of this node.
-                if let Some(interfaces) = self.claims.get(&ip) {
-                    elected.claims.insert(ip, interfaces.clone());
+            if gossip.is_leaving && !winners.contains_key(&ip) {
+                // No other node can take the VIP, so keep the claim for this node's next agent.
+                if let Some(interfaces) = self.claimed_vips.get(&ip) {
+                    results.vips_to_claim.insert(ip, interfaces.clone());
                 }
                 continue;
             }
-            if winners.get(&ip) != Some(me) || !self.serves(ip) {
+            if winners.get(&ip) != Some(this_node) || !self.can_serve(ip) {
                 continue;
             }
-            let others = members.iter().filter(|(name, _)| *name != me);
-            let claimants = others.filter(|(_, standing)| standing.claims.contains(&ip));
+            let others = members.iter().filter(|(name, _)| *name != this_node);
+            let claimants = others.filter(|(_, status)| status.claimed_vips.contains(&ip));
             let claimants: Vec<String> = claimants.map(|(name, _)| name.clone()).collect();
-            if let Some(other) = claimants.first() {
-                let known = self.contested.get(&ip);
-                let since = known.map_or(now, |it| it.since);
-                let contest = Contest {
-                    since,
-                    other: other.clone(),
-                    stuck: now - since >= YIELD,
+            if let Some(other_node) = claimants.first() {
+                let previous = self.contested_vips.get(&ip);
+                let started_at = previous.map_or(now, |previous| previous.started_at);
+                let dispute = OwnershipDispute {
+                    started_at,
+                    other_node: other_node.clone(),
+                    is_overdue: now - started_at >= VIP_RELEASE_TIMEOUT,
                 };
-                // Nodes whose sources differ may elect different ones: whoever has the address
-                // keeps it, and of several that have it the first in the order without policies.
-                let everybody = claimants.iter().chain([me]).cloned();
-                let first = election::ranking(ip, everybody).next();
-                let gives_way = contest.stuck && first.is_none_or(|(name, _)| name != *me);
-                elected.contested.insert(ip, contest);
-                if gives_way || !self.claims.contains_key(&ip) {
+                // Nodes with different configurations may elect different owners. In that case the
+                // current announcer keeps the VIP. If there are several, the first in the hash
+                // ranking, which ignores policies, keeps it.
+                let contenders = claimants.iter().chain([this_node]).cloned();
+                let first = election::rank_by_hash(ip, contenders).next();
+                let must_release =
+                    dispute.is_overdue && first.is_none_or(|(name, _)| name != *this_node);
+                results.contested_vips.insert(ip, dispute);
+                if must_release || !self.claimed_vips.contains_key(&ip) {
                     continue;
                 }
-                elected.rivals.insert(ip);
+                results.doubly_announced_vips.insert(ip);
             }
-            elected.claims.insert(ip, interfaces);
+            results.vips_to_claim.insert(ip, interfaces);
         }
-        elected
+        results
     }
 
-    /// Which node had each address before, by its own address, once `claims` are in force:
-    /// connections that began there are given back to it. One that is lost knows none. `gained`
-    /// are those that this node has not had until now, or not alone; `formers` is what was in force.
-    pub(crate) fn formers(
+    /// Updates and returns `previous_owners`, which maps each VIP to the IP address of the node
+    /// that had it before. The datapath forwards connections that started on that node back to it.
+    /// Nodes that are down are dropped.
+    ///
+    /// `gained` has the VIPs that this node did not own, or did not own alone, before `claims`.
+    pub(crate) fn compute_previous_owners(
         &self,
-        mut formers: BTreeMap<IpAddr, IpAddr>,
+        mut previous_owners: BTreeMap<IpAddr, IpAddr>,
         claims: &Claims,
         gained: &BTreeSet<IpAddr>,
-        peers: &Peers,
-        ballot: &Ballot<'_>,
+        peers: &ForwardingPeers,
+        inputs: &LocalElectionInputs<'_>,
     ) -> BTreeMap<IpAddr, IpAddr> {
-        let there = peers.addresses();
-        let there = there.filter(|(name, _)| !ballot.cluster.is_lost(name));
-        let there: BTreeMap<&String, IpAddr> = there.collect();
+        let on_link = peers.on_link_addresses();
+        let on_link = on_link.filter(|(name, _)| !inputs.gossip.is_node_down(name));
+        let on_link: BTreeMap<&String, IpAddr> = on_link.collect();
         for ip in claims.keys().filter(|ip| gained.contains(ip)) {
-            if let Some(claimant) = self.claimants.get(ip) {
-                match there.get(claimant) {
-                    Some(addr) => formers.insert(*ip, *addr),
-                    None => formers.remove(ip),
+            if let Some(claimant) = self.last_remote_owners.get(ip) {
+                match on_link.get(claimant) {
+                    Some(addr) => previous_owners.insert(*ip, *addr),
+                    None => previous_owners.remove(ip),
                 };
             }
         }
-        // Also after it has let go of an address this node knows where older ones are.
-        if ballot.assigned.is_some() {
-            let far = peers.tunnels.iter();
-            let far = far.filter(|(name, _)| !ballot.cluster.is_lost(name));
-            let far = far.flat_map(|(_, it)| it.keys().copied());
-            let peers: BTreeSet<IpAddr> = there.into_values().chain(far).collect();
-            formers.retain(|ip, node| ballot.there.contains(ip) && peers.contains(node));
+        // Entries outlive this node's claim, so that older connections can still be forwarded after
+        // it releases the VIP.
+        if inputs.desired_with_addresses.is_some() {
+            let tunneled = peers.gue_tunnels.iter();
+            let tunneled = tunneled.filter(|(name, _)| !inputs.gossip.is_node_down(name));
+            let tunneled = tunneled.flat_map(|(_, addresses)| addresses.keys().copied());
+            let peer_addresses: BTreeSet<IpAddr> = on_link.into_values().chain(tunneled).collect();
+            previous_owners.retain(|ip, node| {
+                inputs.announceable_vips.contains(ip) && peer_addresses.contains(node)
+            });
         }
-        formers
+        previous_owners
     }
 
-    /// Remembers who else announces what, of what is `there` and of those that are not lost.
-    pub(crate) fn remember_claimants(&mut self, there: &BTreeSet<IpAddr>, cluster: &Cluster) {
-        let lost = &cluster.view.lost;
-        self.claimants
-            .retain(|ip, name| there.contains(ip) && !lost.contains(name));
-        for (name, it) in cluster.others() {
-            let claims = it.words.standing.claims.iter();
-            self.claimants.extend(claims.map(|&ip| (ip, name.clone())));
+    /// Records which other node announces each VIP. Drops the entries for VIPs that are no longer
+    /// `announceable`, and for nodes that gossip has declared dead.
+    pub(crate) fn record_remote_owners(
+        &mut self,
+        announceable: &BTreeSet<IpAddr>,
+        gossip: &GossipState,
+    ) {
+        let lost = &gossip.view.lost;
+        self.last_remote_owners
+            .retain(|ip, name| announceable.contains(ip) && !lost.contains(name));
+        for (name, member) in gossip.other_members() {
+            let claims = member.state.election.claimed_vips.iter();
+            self.last_remote_owners
+                .extend(claims.map(|&ip| (ip, name.clone())));
         }
     }
 
-    /// Whether clients of an address get answers by this node, as far as it knows.
-    pub(crate) fn serves(&self, ip: IpAddr) -> bool {
-        self.proofs.works(ip) && !self.dead.contains(&ip)
+    /// Returns whether this node can serve the VIP: its dry-run check passes, and path probes have
+    /// not marked it as failed.
+    pub(crate) fn can_serve(&self, ip: IpAddr) -> bool {
+        self.dry_run_checks.is_working(ip) && !self.failed_vips.contains(&ip)
     }
 
-    /// The addresses that this node could be elected for and does not serve.
-    fn unserved(
+    /// Returns the VIPs that this node is eligible for but cannot serve, because a check fails or
+    /// no required interface is up.
+    fn find_unavailable_vips(
         &self,
-        subjects: &BTreeMap<IpAddr, Subject<'_>>,
-        ballot: &Ballot<'_>,
+        vip_groups: &BTreeMap<IpAddr, VipGroup<'_>>,
+        inputs: &LocalElectionInputs<'_>,
     ) -> BTreeSet<IpAddr> {
-        let me = &ballot.options.node;
-        let links = &ballot.links.all;
-        let unserved = subjects.iter().filter(|(ip, subject)| {
-            let cluster = subject.policy == TrafficPolicy::Cluster;
-            let eligible = subject.is_usable() && (cluster || subject.is_on(me));
-            let interfaces = ballot.interfaces_for(**ip, Some(subject));
-            let mut interfaces = ballot.links.essential(**ip, interfaces).into_iter();
-            let carried = interfaces.any(|it| Carries::of(**ip, it, links) == Carries::Now);
-            eligible && !(carried && self.serves(**ip))
+        let this_node = &inputs.options.node_name;
+        let links = &inputs.links.by_index;
+        let unavailable = vip_groups.iter().filter(|(ip, group)| {
+            let has_cluster_policy = group.policy == TrafficPolicy::Cluster;
+            let eligible = group.has_serving_endpoint()
+                && (has_cluster_policy || group.has_serving_endpoint_on(this_node));
+            let interfaces = inputs.announcement_interfaces(**ip, Some(group));
+            let mut interfaces = inputs
+                .links
+                .interfaces_required_for_vip(**ip, interfaces)
+                .into_iter();
+            let has_usable_link = interfaces
+                .any(|index| AnnounceAbility::check(**ip, index, links) == AnnounceAbility::Ready);
+            eligible && !(has_usable_link && self.can_serve(**ip))
         });
-        unserved.map(|(&ip, _)| ip).collect()
+        unavailable.map(|(&ip, _)| ip).collect()
     }
 
-    /// Whether an election is to be looked at again although nothing has changed.
-    pub(crate) fn awaits(&self) -> bool {
-        !self.contested.is_empty()
+    /// Returns whether any VIP is disputed, in which case the elections must be repeated even if
+    /// nothing has changed.
+    pub(crate) fn has_disputes(&self) -> bool {
+        !self.contested_vips.is_empty()
     }
 
-    /// What other nodes do not let go of.
-    pub(crate) fn contests(&self) -> impl Iterator<Item = String> {
-        let stuck = self.contested.iter().filter(|(_, it)| it.stuck);
-        stuck.map(|(ip, it)| it.text(*ip))
+    /// Returns a warning for each VIP that another node has failed to release in time.
+    pub(crate) fn dispute_warnings(&self) -> impl Iterator<Item = String> {
+        let overdue = self
+            .contested_vips
+            .iter()
+            .filter(|(_, dispute)| dispute.is_overdue);
+        overdue.map(|(ip, dispute)| dispute.warning_message(*ip))
     }
 }
 
-impl<'a> Ballot<'a> {
-    /// What elections are about. Without a valid source what an earlier agent left is
-    /// announced by somebody, too.
-    pub(crate) fn subjects(&self) -> BTreeMap<IpAddr, Subject<'a>> {
-        self.with_inherited(self.assigned.map(election::subjects).unwrap_or_default())
+impl<'a> LocalElectionInputs<'a> {
+    /// Returns the election group of every VIP. Includes the VIPs that the previous agent left in
+    /// the maps, so that they get an owner even without a valid source.
+    pub(crate) fn vip_groups(&self) -> BTreeMap<IpAddr, VipGroup<'a>> {
+        self.add_inherited_vips(
+            self.desired_with_addresses
+                .map(election::vip_groups)
+                .unwrap_or_default(),
+        )
     }
 
-    /// Adds what this node may announce of which no source says anything.
-    fn with_inherited(
+    /// Adds a default election group for each announceable VIP that the source does not define,
+    /// except for SNAT addresses.
+    fn add_inherited_vips(
         &self,
-        mut subjects: BTreeMap<IpAddr, Subject<'a>>,
-    ) -> BTreeMap<IpAddr, Subject<'a>> {
-        let for_nat = &self.options.snat.addresses;
-        for &ip in self.there.iter().filter(|ip| !for_nat.contains(ip)) {
-            subjects.entry(ip).or_insert_with(|| Subject::bare(ip));
+        mut vip_groups: BTreeMap<IpAddr, VipGroup<'a>>,
+    ) -> BTreeMap<IpAddr, VipGroup<'a>> {
+        let snat_addresses = &self.options.snat.dedicated_addresses;
+        for &ip in self
+            .announceable_vips
+            .iter()
+            .filter(|ip| !snat_addresses.contains(ip))
+        {
+            vip_groups
+                .entry(ip)
+                .or_insert_with(|| VipGroup::from_address(ip));
         }
-        subjects
+        vip_groups
     }
 
-    /// Who announces each address.
-    pub(crate) fn winners(
+    /// Runs the election for each VIP, and returns the winning node's name. VIPs without a winner
+    /// are omitted.
+    pub(crate) fn elect_owners(
         &self,
-        subjects: &BTreeMap<IpAddr, Subject<'_>>,
-        members: &BTreeMap<String, Standing>,
+        vip_groups: &BTreeMap<IpAddr, VipGroup<'_>>,
+        members: &BTreeMap<String, MemberElectionState>,
     ) -> BTreeMap<IpAddr, String> {
-        let field = self.field(members);
-        let elect = |(&ip, subject): (&IpAddr, &Subject<'_>)| {
-            let winner = election::elect(subject, &field).winner.ok()?;
+        let context = self.election_context(members);
+        let elect = |(&ip, group): (&IpAddr, &VipGroup<'_>)| {
+            let winner = election::elect_owner(group, &context).winner.ok()?;
             Some((ip, winner))
         };
-        subjects.iter().filter_map(elect).collect()
+        vip_groups.iter().filter_map(elect).collect()
     }
 
-    /// What an election goes by, with these members.
-    pub(crate) fn field<'b>(&self, members: &'b BTreeMap<String, Standing>) -> Field<'b>
+    /// Builds the context for an election among `members`, adding the nodes of the source and the
+    /// election options.
+    pub(crate) fn election_context<'b>(
+        &self,
+        members: &'b BTreeMap<String, MemberElectionState>,
+    ) -> ElectionContext<'b>
     where
         'a: 'b,
     {
-        Field {
+        ElectionContext {
             members,
-            nodes: self.assigned.map_or(&NO_NODES, |it| &it.nodes),
+            nodes: self
+                .desired_with_addresses
+                .map_or(&NO_NODES, |desired| &desired.nodes),
             sticky: self.options.hold_down.is_some(),
-            ignore_excluded: self.options.ignore_excluded,
+            ignore_exclude_label: self.options.ignore_exclude_label,
         }
     }
 
-    /// The attached interfaces on which an address is announced.
-    fn interfaces_for(&self, ip: IpAddr, subject: Option<&Subject<'_>>) -> BTreeSet<u32> {
+    /// Returns the attached interfaces on which the VIP is to be announced, given their roles and
+    /// the L2Advertisements.
+    fn announcement_interfaces(&self, ip: IpAddr, group: Option<&VipGroup<'_>>) -> BTreeSet<u32> {
         let node = self
-            .assigned
-            .and_then(|it| it.nodes.get(&self.options.node));
-        let labels = node.map_or(&NO_LABELS, |it| &it.labels);
-        let announced = |interface: &str| {
-            subject.is_none_or(|subject| subject.advertised.on_interface(labels, interface))
+            .desired_with_addresses
+            .and_then(|desired| desired.nodes.get(&self.options.node_name));
+        let labels = node.map_or(&NO_LABELS, |node| &node.labels);
+        let is_advertised_on = |interface: &str| {
+            group.is_none_or(|group| group.scope.allows_interface(labels, interface))
         };
         self.links
-            .announcing(ip)
-            .filter_map(|(name, index)| announced(name).then_some(index))
+            .interfaces_allowed_to_announce(ip)
+            .filter_map(|(name, index)| is_advertised_on(name).then_some(index))
             .collect()
     }
 }

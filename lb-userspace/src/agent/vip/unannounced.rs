@@ -1,4 +1,4 @@
-//! Addresses that no node announces, and why.
+//! Tracks the VIPs that no node announces, with the reasons.
 
 use std::{
     collections::BTreeMap,
@@ -6,49 +6,58 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::election::{self, Field, Subject};
+use crate::election::{self, ElectionContext, VipGroup};
 
-/// How long an address may be nobody's before it is worth a word: nodes and pods come and go.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// Time for which a VIP may have no owner before that is reported. Short gaps are normal while
+/// nodes and pods restart.
+const REPORT_DELAY: Duration = Duration::from_secs(5);
 
-/// Why nobody announces which address, and since when.
+/// The VIPs that no node announces, each with the time at which it lost its owner and a message
+/// that explains why.
 #[derive(Debug, Default)]
-pub(crate) struct Unannounced(BTreeMap<IpAddr, (Instant, String)>);
+pub(crate) struct UnannouncedVips(BTreeMap<IpAddr, (Instant, String)>);
 
-impl Unannounced {
-    /// Goes by an election: of all these addresses the `announced` ones have a node. Routers are told of
-    /// those that are `routed`, which may be all there is to them.
-    pub(crate) fn follow(
+impl UnannouncedVips {
+    /// Updates the set from an election round, in which `owners` has the VIPs that got an owner. A
+    /// VIP that is advertised only by BGP needs no owner and is skipped.
+    pub(crate) fn update_from_election(
         &mut self,
-        subjects: &BTreeMap<IpAddr, Subject<'_>>,
-        announced: &BTreeMap<IpAddr, String>,
-        field: &Field<'_>,
-        routed: impl Fn(IpAddr) -> bool,
+        vip_groups: &BTreeMap<IpAddr, VipGroup<'_>>,
+        owners: &BTreeMap<IpAddr, String>,
+        context: &ElectionContext<'_>,
+        has_bgp_advertisement: impl Fn(IpAddr) -> bool,
     ) {
-        let mut now = BTreeMap::new();
-        let nobody = subjects.iter().filter(|(ip, subject)| {
-            let is_known = subject.advertised.is_nowhere() && routed(**ip);
-            !announced.contains_key(ip) && !subject.services.is_empty() && !is_known
+        let mut current = BTreeMap::new();
+        let ownerless = vip_groups.iter().filter(|(ip, group)| {
+            let is_bgp_only = group.scope.is_empty() && has_bgp_advertisement(**ip);
+            !owners.contains_key(ip) && !group.service_names.is_empty() && !is_bgp_only
         });
-        for (&ip, subject) in nobody {
-            let Some(why) = election::elect(subject, field).why_nobody() else {
+        for (&ip, group) in ownerless {
+            let Some(reason) = election::elect_owner(group, context).explain_no_owner() else {
                 continue;
             };
-            let services: Vec<&str> = subject.services.iter().map(|it| it.0.as_str()).collect();
-            let of = services.join(", ");
-            let since = self.0.get(&ip).map_or_else(Instant::now, |it| it.0);
-            now.insert(
+            let services: Vec<&str> = group
+                .service_names
+                .iter()
+                .map(|name| name.0.as_str())
+                .collect();
+            let service_names = services.join(", ");
+            let since = self.0.get(&ip).map_or_else(Instant::now, |entry| entry.0);
+            current.insert(
                 ip,
-                (since, format!("no node announces {ip} of {of}: {why}")),
+                (
+                    since,
+                    format!("no node announces {ip} of {service_names}: {reason}"),
+                ),
             );
         }
-        self.0 = now;
+        self.0 = current;
     }
 
-    /// Those that have been nobody's for a while.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (IpAddr, &str)> {
-        let all = self.0.iter();
-        let due = all.filter(|(_, (since, _))| since.elapsed() >= PATIENCE);
-        due.map(|(ip, (_, why))| (*ip, why.as_str()))
+    /// Returns the VIPs that have had no owner for at least `REPORT_DELAY`, each with its message.
+    pub(crate) fn overdue_vips(&self) -> impl Iterator<Item = (IpAddr, &str)> {
+        let entries = self.0.iter();
+        let overdue = entries.filter(|(_, (since, _))| since.elapsed() >= REPORT_DELAY);
+        overdue.map(|(ip, (_, reason))| (*ip, reason.as_str()))
     }
 }

@@ -1,7 +1,8 @@
-//! Notices within a fraction of a second that a router is gone, and lets it notice the same of this
-//! node: BFD in asynchronous mode (RFC 5880), over one hop (RFC 5881) or several (RFC 5883).
+//! Bidirectional Forwarding Detection in asynchronous mode (RFC 5880), single-hop (RFC 5881) or
+//! multihop (RFC 5883). It lets this node and a BGP peer detect each other's failure within a
+//! fraction of a second.
 //!
-//! One thread has all sessions: what else the agent does delays no packet.
+//! All sessions run in one dedicated thread, so other work in the agent cannot delay a BFD packet.
 
 mod session;
 
@@ -16,7 +17,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lb_model::Detection;
+use lb_model::BfdConfig;
 use nix::{
     cmsg_space,
     poll::{PollFd, PollFlags, PollTimeout, poll},
@@ -29,254 +30,272 @@ use serde::{Deserialize, Serialize};
 use socket2::{Domain, Socket, Type};
 use tokio::sync::watch;
 
-use self::session::{LEN, Packet, Session};
+use self::session::{ControlPacket, PACKET_LEN, Session};
 
-/// Where packets come over one hop, and over several.
-const PORTS: [u16; 2] = [3784, 4784];
-/// What has passed no router has it still (RFC 5881 section 5).
+/// UDP destination ports of single-hop and multihop BFD control packets, indexed by [`HopMode`].
+const CONTROL_PORTS: [u16; 2] = [3784, 4784];
+/// TTL of all sent packets. A received single-hop packet must still have this TTL, which proves
+/// that it passed no router (RFC 5881 section 5).
 const TTL: u8 = 255;
-/// So often at least the thread looks whom to speak to.
-const LOOK: Duration = Duration::from_millis(100);
-/// For so long a session goes on without anyone who wants to know of it: whoever comes next takes it over,
-/// and the other side sees no failure.
+/// Maximum time between the BFD thread's checks for added and removed peers.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Time for which a session keeps running after its last handle was dropped. A new handle can take
+/// it over within that time, so the peer sees no failure.
 const LINGER: Duration = Duration::from_secs(3);
 
-type Wanted = Arc<Mutex<Table>>;
+type SharedRegistry = Arc<Mutex<PeerRegistry>>;
 
-/// Whom the thread speaks to.
+/// The peers with which the BFD thread should run sessions.
 #[derive(Default)]
-struct Table {
-    by_address: BTreeMap<Peer, Entry>,
-    /// Whether there is a thread.
-    running: bool,
-    /// How many there ever were.
-    count: u64,
+struct PeerRegistry {
+    by_peer: BTreeMap<BfdPeer, Registration>,
+    /// Whether the BFD thread is running.
+    thread_running: bool,
+    /// The ID of the most recent registration.
+    last_id: u64,
 }
 
 #[derive(Clone)]
-struct Entry {
-    /// Tells it from earlier ones with the same address.
-    number: u64,
-    terms: Detection,
-    local: IpAddr,
-    hops: Hops,
-    up: watch::Sender<bool>,
-    record: Record,
+struct Registration {
+    /// A unique ID that distinguishes this registration from earlier ones for the same peer.
+    id: u64,
+    profile: BfdConfig,
+    local_ip: IpAddr,
+    hop_mode: HopMode,
+    up_sender: watch::Sender<bool>,
+    status: SharedStatus,
 }
 
-impl Entry {
-    /// By which socket its packets come.
-    fn way(&self, peer: &Peer) -> Way {
-        (self.hops, peer.ip.is_ipv6(), peer.device.clone())
+impl Registration {
+    /// Returns the key of the socket that receives this peer's packets.
+    fn rx_socket_key(&self, peer: &BfdPeer) -> RxSocketKey {
+        (self.hop_mode, peer.ip.is_ipv6(), peer.device.clone())
     }
 }
 
-/// How far away the other side may be.
+/// Selects single-hop or multihop BFD.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Hops {
-    /// On the same link.
-    One = 0,
-    /// Behind routers.
-    Several = 1,
+pub enum HopMode {
+    /// The peer is on a directly connected link (RFC 5881).
+    SingleHop = 0,
+    /// The peer may be several IP hops away (RFC 5883).
+    Multihop = 1,
 }
 
-/// Another side.
+/// Identifies a remote BFD system by its IP address and the device that leads to it.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Peer {
-    /// The VRF or the interface that it is reached by; none: that of the route.
+pub struct BfdPeer {
+    /// The VRF or interface through which the peer is reached. `None` leaves the choice to the
+    /// routing table.
     pub device: Option<String>,
-    /// Its address.
+    /// The peer's IP address.
     pub ip: IpAddr,
 }
 
-/// How it stands with another side, and what came of it since somebody first wanted to know.
+/// The state and counters of the BFD session with one peer, accumulated over reconnects.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DetectionStatus {
-    /// Whether it is there.
+pub struct BfdStatus {
+    /// Whether the session is in the Up state.
     pub up: bool,
-    /// Packets that came.
+    /// Number of BFD control packets received.
     pub packets_received: u64,
-    /// Packets that were sent.
+    /// Number of BFD control packets sent.
     pub packets_sent: u64,
-    /// How often it came.
+    /// Number of times the session came up.
     pub times_up: u64,
-    /// How often it went.
+    /// Number of times the session went down.
     pub times_down: u64,
 }
 
-/// What the thread writes down for whoever wants to know.
-pub type Record = Arc<Mutex<DetectionStatus>>;
+/// A session's status, written by the BFD thread and read for status reports.
+pub type SharedStatus = Arc<Mutex<BfdStatus>>;
 
-/// Speaks to other sides while there is anyone who wants to know of them.
+/// Runs BFD sessions in a background thread, which exists only while at least one peer is
+/// monitored.
 #[derive(Clone, Default)]
-pub struct Detector {
-    wanted: Wanted,
+pub struct BfdMonitor {
+    registry: SharedRegistry,
 }
 
-/// Tells whether another side is there. Nobody speaks to it any more once this is dropped.
-pub struct Watch {
-    wanted: Wanted,
-    peer: Peer,
-    number: u64,
-    up: watch::Receiver<bool>,
-    was_there: bool,
+/// A handle that reports the failure of one BFD session. The session ends shortly after the handle
+/// is dropped.
+pub struct SessionHandle {
+    registry: SharedRegistry,
+    peer: BfdPeer,
+    registration_id: u64,
+    up_receiver: watch::Receiver<bool>,
+    has_been_up: bool,
 }
 
-impl std::fmt::Debug for Detector {
+impl std::fmt::Debug for BfdMonitor {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Detector")
+        f.write_str("BfdMonitor")
     }
 }
 
-impl Detector {
-    /// Speaks to another side from a local address, and keeps a record of it.
+impl BfdMonitor {
+    /// Starts a BFD session with `peer` from the address `local_ip`. The session's state and
+    /// counters are written to `status`.
     ///
     /// # Errors
-    /// Where there can be no thread.
-    pub fn watch(
+    /// Fails if the BFD thread cannot be spawned.
+    pub fn start_session(
         &self,
-        peer: Peer,
-        local: IpAddr,
-        hops: Hops,
-        terms: Detection,
-        record: &Record,
-    ) -> io::Result<Watch> {
-        let (up, receiver) = watch::channel(false);
-        let (number, running) = {
-            let mut wanted = lock(&self.wanted);
-            wanted.count += 1;
-            let number = wanted.count;
-            let entry = Entry {
-                number,
-                terms,
-                local,
-                hops,
-                up,
-                record: Arc::clone(record),
+        peer: BfdPeer,
+        local_ip: IpAddr,
+        hop_mode: HopMode,
+        profile: BfdConfig,
+        status: &SharedStatus,
+    ) -> io::Result<SessionHandle> {
+        let (up_sender, receiver) = watch::channel(false);
+        let (id, running) = {
+            let mut registry = lock_registry(&self.registry);
+            registry.last_id += 1;
+            let id = registry.last_id;
+            let registration = Registration {
+                id,
+                profile,
+                local_ip,
+                hop_mode,
+                up_sender,
+                status: Arc::clone(status),
             };
-            wanted.by_address.insert(peer.clone(), entry);
-            (number, std::mem::replace(&mut wanted.running, true))
+            registry.by_peer.insert(peer.clone(), registration);
+            (id, std::mem::replace(&mut registry.thread_running, true))
         };
         if !running {
-            let wanted = Arc::clone(&self.wanted);
+            let registry = Arc::clone(&self.registry);
             thread::Builder::new()
                 .name("bfd".to_owned())
-                .spawn(move || run(&wanted))?;
+                .spawn(move || run_bfd_thread(&registry))?;
         }
-        Ok(Watch {
-            wanted: Arc::clone(&self.wanted),
+        Ok(SessionHandle {
+            registry: Arc::clone(&self.registry),
             peer,
-            number,
-            up: receiver,
-            was_there: false,
+            registration_id: id,
+            up_receiver: receiver,
+            has_been_up: false,
         })
     }
 }
 
-impl Watch {
-    /// Until the other side, which was there, is gone.
-    pub async fn lost(&mut self) {
-        // It may be asked anew at any time, also between the two.
-        if !self.was_there {
-            self.was_there = self.up.wait_for(|up| *up).await.is_ok();
+impl SessionHandle {
+    /// Waits until the session goes down after having been up.
+    pub async fn wait_for_failure(&mut self) {
+        // Remember that the session was up, because this future may be cancelled between the two
+        // waits.
+        if !self.has_been_up {
+            self.has_been_up = self.up_receiver.wait_for(|up| *up).await.is_ok();
         }
-        if !self.was_there || self.up.wait_for(|up| !up).await.is_err() {
-            // Nobody looks any more: nothing is known.
+        if !self.has_been_up || self.up_receiver.wait_for(|up| !up).await.is_err() {
+            // The BFD thread has dropped the session, so the peer's state is unknown.
             std::future::pending::<()>().await;
         }
     }
 }
 
-impl Drop for Watch {
+impl Drop for SessionHandle {
     fn drop(&mut self) {
-        let mut wanted = lock(&self.wanted);
-        let own = |it: &Entry| it.number == self.number;
-        if wanted.by_address.get(&self.peer).is_some_and(own) {
-            wanted.by_address.remove(&self.peer);
+        let mut registry = lock_registry(&self.registry);
+        let is_own = |registration: &Registration| registration.id == self.registration_id;
+        if registry.by_peer.get(&self.peer).is_some_and(is_own) {
+            registry.by_peer.remove(&self.peer);
         }
     }
 }
 
-fn lock(wanted: &Wanted) -> std::sync::MutexGuard<'_, Table> {
-    wanted.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock_registry(registry: &SharedRegistry) -> std::sync::MutexGuard<'_, PeerRegistry> {
+    registry.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A kind of packets that come to one socket: over how many hops, whether by IPv6, and by which device.
-type Way = (Hops, bool, Option<String>);
+/// Identifies a receive socket by its hop mode, whether it is IPv6, and the device that it is bound
+/// to.
+type RxSocketKey = (HopMode, bool, Option<String>);
 
-/// A session with the socket that it speaks by.
-struct Speaking {
+/// A running BFD session with its transmit socket.
+struct ActiveSession {
     session: Session,
-    socket: Socket,
-    entry: Entry,
-    /// Since when nobody wants to know of it.
-    idle: Option<Instant>,
+    tx_socket: Socket,
+    registration: Registration,
+    /// The time at which the session lost its registration and began to linger.
+    lingering_since: Option<Instant>,
 }
 
-/// Speaks to all that are wanted, until there is nobody.
-fn run(wanted: &Wanted) {
-    crate::thread_priority::raise();
-    let mut speaking: BTreeMap<Peer, Speaking> = BTreeMap::new();
-    let mut ears: BTreeMap<Way, Socket> = BTreeMap::new();
+/// Runs the BFD thread: starts, drives and stops sessions until none is left.
+fn run_bfd_thread(registry: &SharedRegistry) {
+    crate::thread_priority::raise_thread_priority();
+    let mut sessions: BTreeMap<BfdPeer, ActiveSession> = BTreeMap::new();
+    let mut rx_sockets: BTreeMap<RxSocketKey, Socket> = BTreeMap::new();
     loop {
         {
-            let mut wanted = lock(wanted);
-            speaking.retain(|peer, it| {
-                let stays = it.follows(wanted.by_address.get(peer));
-                if !stays {
-                    it.say(&it.session.farewell());
-                    it.note(false);
+            let mut registry = lock_registry(registry);
+            sessions.retain(|peer, active| {
+                let keep = active.sync_registration(registry.by_peer.get(peer));
+                if !keep {
+                    active.send_packet(&active.session.admin_down_packet());
+                    active.record_state(false);
                 }
-                stays
+                keep
             });
-            // A device may be another one of the same name by then.
-            ears.retain(|way, _| speaking.iter().any(|(peer, it)| *way == it.entry.way(peer)));
-            if wanted.by_address.is_empty() && speaking.is_empty() {
-                wanted.running = false;
+            // Close unused receive sockets, because their device may be recreated under the same
+            // name before they are needed again.
+            rx_sockets.retain(|socket_key, _| {
+                sessions
+                    .iter()
+                    .any(|(peer, active)| *socket_key == active.registration.rx_socket_key(peer))
+            });
+            if registry.by_peer.is_empty() && sessions.is_empty() {
+                registry.thread_running = false;
                 return;
             }
-            for (peer, entry) in &wanted.by_address {
-                if speaking.contains_key(peer) {
+            for (peer, registration) in &registry.by_peer {
+                if sessions.contains_key(peer) {
                     continue;
                 }
-                match begin(peer, entry, &mut ears) {
-                    Ok(it) => {
-                        speaking.insert(peer.clone(), it);
+                match open_session(peer, registration, &mut rx_sockets) {
+                    Ok(active) => {
+                        sessions.insert(peer.clone(), active);
                     }
-                    // It is tried again, and has been told once the log is read.
+                    // The next iteration retries, so log only at debug level.
                     Err(error) => tracing::debug!("BFD with {}: {error}", peer.ip),
                 }
             }
         }
         let now = Instant::now();
-        for (peer, it) in &mut speaking {
-            let luck = RandomState::new().hash_one(peer) as u32;
-            if let Some(packet) = it.session.tick(now, luck) {
-                it.say(&packet);
+        for (peer, active) in &mut sessions {
+            let jitter = RandomState::new().hash_one(peer) as u32;
+            if let Some(packet) = active.session.run_timers(now, jitter) {
+                active.send_packet(&packet);
             }
-            it.tell();
+            active.publish_state();
         }
-        let due = speaking.values().map(|it| it.session.due());
-        let due = due
-            .min()
-            .map_or(LOOK, |it| it.saturating_duration_since(now));
-        hear(&ears, due.min(LOOK), &mut speaking);
+        let deadline = sessions
+            .values()
+            .map(|active| active.session.next_deadline());
+        let deadline = deadline.min().map_or(POLL_INTERVAL, |deadline| {
+            deadline.saturating_duration_since(now)
+        });
+        poll_and_dispatch(&rx_sockets, deadline.min(POLL_INTERVAL), &mut sessions);
     }
 }
 
-fn begin(peer: &Peer, entry: &Entry, ears: &mut BTreeMap<Way, Socket>) -> io::Result<Speaking> {
-    let way = entry.way(peer);
-    let is_first = ears.is_empty();
-    if let std::collections::btree_map::Entry::Vacant(vacant) = ears.entry(way) {
-        let ear = ear(vacant.key(), is_first)?;
-        vacant.insert(ear);
+fn open_session(
+    peer: &BfdPeer,
+    registration: &Registration,
+    rx_sockets: &mut BTreeMap<RxSocketKey, Socket>,
+) -> io::Result<ActiveSession> {
+    let socket_key = registration.rx_socket_key(peer);
+    let is_first = rx_sockets.is_empty();
+    if let std::collections::btree_map::Entry::Vacant(vacant) = rx_sockets.entry(socket_key) {
+        let rx_socket = open_rx_socket(vacant.key(), is_first)?;
+        vacant.insert(rx_socket);
     }
-    let port = PORTS[entry.hops as usize];
-    let socket = socket(peer.ip.is_ipv6(), peer.device.as_deref())?;
-    // From the upper ports, as RFC 5881 has it.
+    let port = CONTROL_PORTS[registration.hop_mode as usize];
+    let socket = new_udp_socket(peer.ip.is_ipv6(), peer.device.as_deref())?;
+    // RFC 5881 requires a source port in the range 49152 to 65535.
     let mut ports = 49_152..=65_535;
     let bound = ports.find(|port| {
-        let from = SocketAddr::new(entry.local, *port);
+        let from = SocketAddr::new(registration.local_ip, *port);
         socket.bind(&from.into()).is_ok()
     });
     bound.ok_or(io::ErrorKind::AddrInUse)?;
@@ -285,24 +304,26 @@ fn begin(peer: &Peer, entry: &Entry, ears: &mut BTreeMap<Way, Socket>) -> io::Re
         false => socket.set_unicast_hops_v6(TTL.into()),
     }?;
     socket.connect(&SocketAddr::new(peer.ip, port).into())?;
-    let mine = RandomState::new().hash_one(peer) as u32 | 1;
-    Ok(Speaking {
-        session: Session::new(entry.terms, mine, Instant::now()),
-        socket,
-        entry: entry.clone(),
-        idle: None,
+    let my_discriminator = RandomState::new().hash_one(peer) as u32 | 1;
+    Ok(ActiveSession {
+        session: Session::new(registration.profile, my_discriminator, Instant::now()),
+        tx_socket: socket,
+        registration: registration.clone(),
+        lingering_since: None,
     })
 }
 
-/// A socket that hears all other sides of a kind, and how far their packets have come.
-fn ear((hops, ipv6, device): &Way, is_first: bool) -> io::Result<Socket> {
-    let port = PORTS[*hops as usize];
+/// Opens the socket that receives the control packets of all peers with this key, together with
+/// each packet's TTL.
+fn open_rx_socket((hop_mode, ipv6, device): &RxSocketKey, is_first: bool) -> io::Result<Socket> {
+    let port = CONTROL_PORTS[*hop_mode as usize];
     let any: IpAddr = match ipv6 {
         false => Ipv4Addr::UNSPECIFIED.into(),
         true => Ipv6Addr::UNSPECIFIED.into(),
     };
-    let socket = socket(*ipv6, device.as_deref())?;
-    // Sockets of several devices share the port, but not with another program that speaks BFD.
+    let socket = new_udp_socket(*ipv6, device.as_deref())?;
+    // Naru's sockets for different devices share the port. The first one binds without
+    // SO_REUSEADDR, so that another BFD daemon causes an error.
     socket.set_reuse_address(!is_first)?;
     if *ipv6 {
         socket.set_only_v6(true)?;
@@ -316,8 +337,8 @@ fn ear((hops, ipv6, device): &Way, is_first: bool) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// A socket of a device.
-fn socket(ipv6: bool, device: Option<&str>) -> io::Result<Socket> {
+/// Creates a UDP socket, bound to `device` if one is given.
+fn new_udp_socket(ipv6: bool, device: Option<&str>) -> io::Result<Socket> {
     let domain = match ipv6 {
         false => Domain::IPV4,
         true => Domain::IPV6,
@@ -329,113 +350,131 @@ fn socket(ipv6: bool, device: Option<&str>) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Waits for packets for so long at most, and gives them to their sessions.
-fn hear(ears: &BTreeMap<Way, Socket>, long: Duration, speaking: &mut BTreeMap<Peer, Speaking>) {
-    let mut fds: Vec<PollFd<'_>> = ears
+/// Waits up to `timeout` for control packets, and passes each one to its session.
+fn poll_and_dispatch(
+    rx_sockets: &BTreeMap<RxSocketKey, Socket>,
+    timeout: Duration,
+    sessions: &mut BTreeMap<BfdPeer, ActiveSession>,
+) {
+    let mut fds: Vec<PollFd<'_>> = rx_sockets
         .values()
-        .map(|it| PollFd::new(it.as_fd(), PollFlags::POLLIN))
+        .map(|socket| PollFd::new(socket.as_fd(), PollFlags::POLLIN))
         .collect();
-    // Rounded up: sooner there is nothing to do.
-    let millis = PollTimeout::try_from(long + Duration::from_millis(1));
+    // Round up to the next millisecond, so that poll() does not return before the deadline.
+    let millis = PollTimeout::try_from(timeout + Duration::from_millis(1));
     if poll(&mut fds, millis.unwrap_or(PollTimeout::ZERO)).is_err() {
         return;
     }
-    for ((hops, _, device), ear) in ears {
-        while let Some((ip, ttl, packet)) = receive(ear) {
+    for ((hop_mode, _, device), rx_socket) in rx_sockets {
+        while let Some((ip, ttl, packet)) = receive_packet(rx_socket) {
             let device = device.clone();
-            let peer = Peer { device, ip };
-            let Some(it) = speaking.get_mut(&peer) else {
+            let peer = BfdPeer { device, ip };
+            let Some(active) = sessions.get_mut(&peer) else {
                 continue;
             };
-            let least = match hops {
-                Hops::One => TTL,
-                Hops::Several => it.entry.terms.minimum_ttl,
+            let min_ttl = match hop_mode {
+                HopMode::SingleHop => TTL,
+                HopMode::Multihop => active.registration.profile.minimum_ttl,
             };
-            if it.entry.hops != *hops || ttl < least {
+            if active.registration.hop_mode != *hop_mode || ttl < min_ttl {
                 continue;
             }
-            it.record().packets_received += 1;
-            if let Some(answer) = it.session.receive(&packet, Instant::now()) {
-                it.say(&answer);
+            active.lock_status().packets_received += 1;
+            if let Some(reply) = active.session.handle_packet(&packet, Instant::now()) {
+                active.send_packet(&reply);
             }
-            it.tell();
+            active.publish_state();
         }
     }
 }
 
-/// The next packet, with where it is from and how far it has come.
-fn receive(ear: &Socket) -> Option<(IpAddr, u8, Packet)> {
+/// Returns the next valid control packet with its source address and TTL, or `None` if no packet is
+/// queued.
+fn receive_packet(rx_socket: &Socket) -> Option<(IpAddr, u8, ControlPacket)> {
     loop {
-        // Longer than any that is understood.
-        let mut bytes = [0; 2 * LEN];
+        // The buffer is larger than any supported packet.
+        let mut bytes = [0; 2 * PACKET_LEN];
         let mut parts = [IoSliceMut::new(&mut bytes)];
         let mut control = cmsg_space!(i32, i32);
-        let (fd, flags) = (ear.as_raw_fd(), MsgFlags::empty());
+        let (fd, flags) = (rx_socket.as_raw_fd(), MsgFlags::empty());
         let message = recvmsg::<SockaddrStorage>(fd, &mut parts, Some(&mut control), flags);
         let message = message.ok()?;
-        let ttl = message.cmsgs().ok()?.find_map(|it| match it {
+        let ttl = message.cmsgs().ok()?.find_map(|cmsg| match cmsg {
             ControlMessageOwned::Ipv4Ttl(ttl) | ControlMessageOwned::Ipv6HopLimit(ttl) => Some(ttl),
             _ => None,
         });
-        let from = message.address.and_then(|it| {
-            let v4 = it.as_sockaddr_in().map(|it| IpAddr::V4(it.ip()));
-            v4.or_else(|| it.as_sockaddr_in6().map(|it| IpAddr::V6(it.ip())))
+        let from = message.address.and_then(|address| {
+            let v4 = address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip()));
+            v4.or_else(|| address.as_sockaddr_in6().map(|v6| IpAddr::V6(v6.ip())))
         });
         let len = message.bytes;
-        if let (Some(packet), Some(from), Some(ttl)) = (Packet::read(bytes.get(..len)?), from, ttl)
+        if let (Some(packet), Some(from), Some(ttl)) =
+            (ControlPacket::parse(bytes.get(..len)?), from, ttl)
         {
             return Some((from, u8::try_from(ttl).unwrap_or(0), packet));
         }
     }
 }
 
-impl Speaking {
-    /// Whether it goes on, for whoever wants to know of it now.
-    fn follows(&mut self, entry: Option<&Entry>) -> bool {
-        let Some(entry) = entry else {
-            return self.idle.get_or_insert_with(Instant::now).elapsed() < LINGER;
+impl ActiveSession {
+    /// Adopts the peer's current registration, and returns whether the session should keep running.
+    /// It stops if its parameters changed or its linger time expired.
+    fn sync_registration(&mut self, registration: Option<&Registration>) -> bool {
+        let Some(registration) = registration else {
+            return self
+                .lingering_since
+                .get_or_insert_with(Instant::now)
+                .elapsed()
+                < LINGER;
         };
-        let same = |it: &Entry| (it.terms, it.local, it.hops);
-        if same(entry) != same(&self.entry) {
+        let parameters = |registration: &Registration| {
+            (
+                registration.profile,
+                registration.local_ip,
+                registration.hop_mode,
+            )
+        };
+        if parameters(registration) != parameters(&self.registration) {
             return false;
         }
-        (self.entry, self.idle) = (entry.clone(), None);
+        (self.registration, self.lingering_since) = (registration.clone(), None);
         true
     }
 
-    fn say(&self, packet: &Packet) {
-        // What cannot be sent is as good as lost.
-        if self.socket.send(&packet.bytes()).is_ok() {
-            self.record().packets_sent += 1;
+    fn send_packet(&self, packet: &ControlPacket) {
+        // Treat a send error like packet loss.
+        if self.tx_socket.send(&packet.to_bytes()).is_ok() {
+            self.lock_status().packets_sent += 1;
         }
     }
 
-    fn record(&self) -> std::sync::MutexGuard<'_, DetectionStatus> {
-        let record = self.entry.record.lock();
-        record.unwrap_or_else(PoisonError::into_inner)
+    fn lock_status(&self) -> std::sync::MutexGuard<'_, BfdStatus> {
+        let status = self.registration.status.lock();
+        status.unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Writes down whether the other side is there.
-    fn note(&self, up: bool) {
-        let mut record = self.record();
-        if record.up != up {
-            record.up = up;
-            record.times_up += u64::from(up);
-            record.times_down += u64::from(!up);
+    /// Records whether the session is up, and counts the transition if the state changed.
+    fn record_state(&self, up: bool) {
+        let mut status = self.lock_status();
+        if status.up != up {
+            status.up = up;
+            status.times_up += u64::from(up);
+            status.times_down += u64::from(!up);
         }
     }
 
-    /// Has whoever waits know how it stands.
-    fn tell(&self) {
-        self.note(self.session.is_up());
-        if self.session.is_off() {
+    /// Records the session's state and notifies its handle. A peer's AdminDown is not reported to
+    /// the handle as a failure.
+    fn publish_state(&self) {
+        self.record_state(self.session.is_up());
+        if self.session.is_remote_admin_down() {
             return;
         }
         let up = self.session.is_up();
-        self.entry.up.send_if_modified(|before| {
-            let differs = *before != up;
-            *before = up;
-            differs
+        self.registration.up_sender.send_if_modified(|current| {
+            let changed = *current != up;
+            *current = up;
+            changed
         });
     }
 }

@@ -1,244 +1,277 @@
-//! A session of BFD (RFC 5880, asynchronous mode): what comes, what time it is → what to send, and
-//! whether the other side is there. No I/O.
+//! The BFD session state machine (RFC 5880, asynchronous mode). It takes received packets and the
+//! current time, and returns the packets to send. It does no I/O.
 
 use std::time::{Duration, Instant};
 
-use lb_model::Detection;
+use lb_model::BfdConfig;
 
-/// Bytes of a packet without authentication.
-pub(super) const LEN: usize = 24;
-/// The least pause between packets until both sides know of each other.
-const SLOW: Duration = Duration::from_secs(1);
+/// Length of a BFD control packet without authentication, in bytes.
+pub(super) const PACKET_LEN: usize = 24;
+/// Minimum transmit interval while the session is not Up (RFC 5880 section 6.8.3).
+const SLOW_TX_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What a side says of the session; AdminDown, Down, Init and Up by their numbers.
+/// The state of a BFD session, with its wire value (RFC 5880 section 4.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum State {
-    /// It is not to be.
+pub(super) enum SessionState {
+    /// The session is administratively disabled.
     AdminDown = 0,
-    /// Nothing is heard.
+    /// The session has just been created or has failed.
     Down = 1,
-    /// The other side is heard, and may not hear.
+    /// Packets from the peer arrive, but the peer has not confirmed the other direction.
     Init = 2,
-    /// Both hear.
+    /// Both systems receive each other's packets.
     Up = 3,
 }
 
-/// Why a session is down (section 4.1): by the number.
+/// The diagnostic code that gives the reason for the last state change (RFC 5880 section 4.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Reason {
+enum Diagnostic {
     None = 0,
-    Silence = 1,
-    Other = 3,
+    DetectionTimeExpired = 1,
+    NeighborSignaledDown = 3,
 }
 
-/// A packet as it is read and written.
+/// A BFD control packet (RFC 5880 section 4.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Packet {
-    reason: u8,
-    state: State,
-    /// It asks for an answer.
+pub(super) struct ControlPacket {
+    diagnostic: u8,
+    state: SessionState,
+    /// The Poll bit, which requests a reply with the Final bit.
     poll: bool,
-    /// It is one.
-    last: bool,
-    multiplier: u8,
-    mine: u32,
-    yours: u32,
-    transmit: Duration,
-    receive: Duration,
+    /// The Final bit, set in the reply to a packet with the Poll bit.
+    is_final: bool,
+    detect_mult: u8,
+    my_discriminator: u32,
+    your_discriminator: u32,
+    desired_min_tx_interval: Duration,
+    required_min_rx_interval: Duration,
 }
 
-/// One session.
+/// The state machine of one BFD session.
 #[derive(Debug)]
 pub(super) struct Session {
-    terms: Detection,
-    state: State,
-    reason: Reason,
-    mine: u32,
-    yours: u32,
-    /// How often the other side takes packets.
-    takes: Duration,
-    /// When it counts as gone, if nothing comes.
-    patience: Option<Instant>,
-    /// When to send next.
-    next: Instant,
-    /// Whether the other side is to confirm how often packets come now.
-    polls: bool,
-    /// Whether the other side wants no session.
-    is_off: bool,
+    profile: BfdConfig,
+    state: SessionState,
+    diagnostic: Diagnostic,
+    local_discriminator: u32,
+    remote_discriminator: u32,
+    /// The minimum interval at which the peer accepts packets (`bfd.RemoteMinRxInterval`).
+    remote_min_rx_interval: Duration,
+    /// The time at which the session goes down unless another packet arrives.
+    detection_deadline: Option<Instant>,
+    /// The time at which the next periodic packet is due.
+    next_tx: Instant,
+    /// Whether a Poll Sequence is in progress, in which the peer confirms the new transmit
+    /// interval.
+    poll_pending: bool,
+    /// Whether the peer's last packet had the state AdminDown.
+    remote_admin_down: bool,
 }
 
-impl Packet {
-    pub(super) fn read(bytes: &[u8]) -> Option<Self> {
-        let word = |at: usize| {
-            let word = bytes.get(at..at + 4)?;
+impl ControlPacket {
+    pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
+        let word = |offset: usize| {
+            let word = bytes.get(offset..offset + 4)?;
             Some(u32::from_be_bytes(word.try_into().ok()?))
         };
-        let [first, second, multiplier, len] = word(0)?.to_be_bytes();
+        let [first, second, detect_mult, len] = word(0)?.to_be_bytes();
         let state = match second >> 6 {
-            0 => State::AdminDown,
-            1 => State::Down,
-            2 => State::Init,
-            _ => State::Up,
+            0 => SessionState::AdminDown,
+            1 => SessionState::Down,
+            2 => SessionState::Init,
+            _ => SessionState::Up,
         };
-        // Of one with authentication (bit 2) or for many (bit 0) nothing is known here.
-        let plain = first >> 5 == 1 && usize::from(len) == LEN && second & 0b101 == 0;
-        let micros = |at| word(at).map(|it| Duration::from_micros(it.into()));
+        // Reject packets with the Authentication Present bit (bit 2) or the Multipoint bit (bit 0),
+        // which are not supported.
+        let supported = first >> 5 == 1 && usize::from(len) == PACKET_LEN && second & 0b101 == 0;
+        let micros = |offset| word(offset).map(|value| Duration::from_micros(value.into()));
         let packet = Self {
-            reason: first & 0x1f,
+            diagnostic: first & 0x1f,
             state,
             poll: second & 0x20 != 0,
-            last: second & 0x10 != 0,
-            multiplier,
-            mine: word(4)?,
-            yours: word(8)?,
-            transmit: micros(12)?,
-            receive: micros(16)?,
+            is_final: second & 0x10 != 0,
+            detect_mult,
+            my_discriminator: word(4)?,
+            your_discriminator: word(8)?,
+            desired_min_tx_interval: micros(12)?,
+            required_min_rx_interval: micros(16)?,
         };
-        (plain && bytes.len() >= LEN && multiplier != 0 && packet.mine != 0).then_some(packet)
+        (supported && bytes.len() >= PACKET_LEN && detect_mult != 0 && packet.my_discriminator != 0)
+            .then_some(packet)
     }
 
-    pub(super) fn bytes(&self) -> [u8; LEN] {
-        let flags = u8::from(self.poll) << 5 | u8::from(self.last) << 4;
-        let micros = |it: Duration| u32::try_from(it.as_micros()).unwrap_or(u32::MAX);
+    pub(super) fn to_bytes(&self) -> [u8; PACKET_LEN] {
+        let flags = u8::from(self.poll) << 5 | u8::from(self.is_final) << 4;
+        let micros = |interval: Duration| u32::try_from(interval.as_micros()).unwrap_or(u32::MAX);
         let first = [
-            1 << 5 | self.reason,
+            1 << 5 | self.diagnostic,
             (self.state as u8) << 6 | flags,
-            self.multiplier,
-            LEN as u8,
+            self.detect_mult,
+            PACKET_LEN as u8,
         ];
         let words = [
             u32::from_be_bytes(first),
-            self.mine,
-            self.yours,
-            micros(self.transmit),
-            micros(self.receive),
+            self.my_discriminator,
+            self.your_discriminator,
+            micros(self.desired_min_tx_interval),
+            micros(self.required_min_rx_interval),
             0,
         ];
-        let mut bytes = [0; LEN];
-        for (to, word) in bytes.chunks_exact_mut(4).zip(words) {
-            to.copy_from_slice(&word.to_be_bytes());
+        let mut bytes = [0; PACKET_LEN];
+        for (chunk, word) in bytes.chunks_exact_mut(4).zip(words) {
+            chunk.copy_from_slice(&word.to_be_bytes());
         }
         bytes
     }
 }
 
 impl Session {
-    /// One that begins; `mine` tells it from all others of this node, and is not 0.
-    pub(super) fn new(terms: Detection, mine: u32, now: Instant) -> Self {
+    /// Creates a session in the Down state. `local_discriminator` must be nonzero and unique on
+    /// this node.
+    pub(super) fn new(profile: BfdConfig, local_discriminator: u32, now: Instant) -> Self {
         Self {
-            terms,
-            state: State::Down,
-            reason: Reason::None,
-            mine,
-            yours: 0,
-            takes: Duration::ZERO,
-            patience: None,
-            next: now,
-            polls: false,
-            is_off: false,
+            profile,
+            state: SessionState::Down,
+            diagnostic: Diagnostic::None,
+            local_discriminator,
+            remote_discriminator: 0,
+            remote_min_rx_interval: Duration::ZERO,
+            detection_deadline: None,
+            next_tx: now,
+            poll_pending: false,
+            remote_admin_down: false,
         }
     }
 
     pub(super) fn is_up(&self) -> bool {
-        self.state == State::Up
+        self.state == SessionState::Up
     }
 
-    /// Whether the other side has switched it off, which says nothing of whether it is there.
-    pub(super) fn is_off(&self) -> bool {
-        self.is_off
+    /// Checks whether the peer has administratively disabled the session, which does not indicate a
+    /// path failure.
+    pub(super) fn is_remote_admin_down(&self) -> bool {
+        self.remote_admin_down
     }
 
-    /// What ends it on purpose.
-    pub(super) fn farewell(&self) -> Packet {
-        Packet {
-            state: State::AdminDown,
-            ..self.packet()
+    /// Returns the AdminDown packet that tells the peer that the session is being shut down
+    /// deliberately.
+    pub(super) fn admin_down_packet(&self) -> ControlPacket {
+        ControlPacket {
+            state: SessionState::AdminDown,
+            ..self.build_packet()
         }
     }
 
-    /// When something is to be done though nothing comes.
-    pub(super) fn due(&self) -> Instant {
-        self.patience.map_or(self.next, |it| it.min(self.next))
+    /// Returns the time of the next timer event: a periodic transmission or the detection timeout.
+    pub(super) fn next_deadline(&self) -> Instant {
+        self.detection_deadline
+            .map_or(self.next_tx, |deadline| deadline.min(self.next_tx))
     }
 
-    /// Takes in a packet; gives what it asks for.
-    pub(super) fn receive(&mut self, packet: &Packet, now: Instant) -> Option<Packet> {
-        let known = packet.yours == self.mine;
-        let first = packet.yours == 0 && matches!(packet.state, State::Down | State::AdminDown);
-        if !(known || first) {
+    /// Processes a received packet. Returns a reply with the Final bit if the packet has the Poll
+    /// bit.
+    pub(super) fn handle_packet(
+        &mut self,
+        packet: &ControlPacket,
+        now: Instant,
+    ) -> Option<ControlPacket> {
+        let matches_discriminator = packet.your_discriminator == self.local_discriminator;
+        let is_initial_packet = packet.your_discriminator == 0
+            && matches!(packet.state, SessionState::Down | SessionState::AdminDown);
+        if !(matches_discriminator || is_initial_packet) {
             return None;
         }
-        (self.yours, self.takes) = (packet.mine, packet.receive);
-        if packet.last {
-            self.polls = false;
+        (self.remote_discriminator, self.remote_min_rx_interval) =
+            (packet.my_discriminator, packet.required_min_rx_interval);
+        if packet.is_final {
+            self.poll_pending = false;
         }
-        self.is_off = packet.state == State::AdminDown;
-        let pause = self.terms.receive.max(packet.transmit);
-        self.patience = Some(now + pause * packet.multiplier.into());
+        self.remote_admin_down = packet.state == SessionState::AdminDown;
+        let interval = self
+            .profile
+            .min_rx_interval
+            .max(packet.desired_min_tx_interval);
+        self.detection_deadline = Some(now + interval * packet.detect_mult.into());
         match (self.state, packet.state) {
-            (State::Init | State::Up, State::AdminDown) | (State::Up, State::Down) => {
-                self.fall(Reason::Other);
+            (SessionState::Init | SessionState::Up, SessionState::AdminDown)
+            | (SessionState::Up, SessionState::Down) => {
+                self.go_down(Diagnostic::NeighborSignaledDown);
             }
-            (State::Down, State::Down) => self.state = State::Init,
-            (State::Down, State::Init) | (State::Init, State::Init | State::Up) => {
-                (self.state, self.reason) = (State::Up, Reason::None);
-                // From now on packets come oftener.
-                (self.polls, self.next) = (true, now);
+            (SessionState::Down, SessionState::Down) => self.state = SessionState::Init,
+            (SessionState::Down, SessionState::Init)
+            | (SessionState::Init, SessionState::Init | SessionState::Up) => {
+                (self.state, self.diagnostic) = (SessionState::Up, Diagnostic::None);
+                // Start a Poll Sequence, because the transmit interval is shorter in the Up state.
+                (self.poll_pending, self.next_tx) = (true, now);
             }
             _ => {}
         }
-        // The other side may count on the shorter pause at once.
-        self.next = self.next.min(now + self.transmit().max(self.takes));
-        packet.poll.then(|| Packet {
+        // The peer may apply the shorter interval immediately, so bring the next transmission
+        // forward.
+        self.next_tx = self
+            .next_tx
+            .min(now + self.desired_tx_interval().max(self.remote_min_rx_interval));
+        packet.poll.then(|| ControlPacket {
             poll: false,
-            last: true,
-            ..self.packet()
+            is_final: true,
+            ..self.build_packet()
         })
     }
 
-    /// Sees what time it is; gives what is to be sent. `luck` is any number: two nodes are not to keep
-    /// step (section 6.8.7).
-    pub(super) fn tick(&mut self, now: Instant, luck: u32) -> Option<Packet> {
-        if self.patience.is_some_and(|it| it <= now) {
-            (self.patience, self.yours) = (None, 0);
-            if self.state != State::Down {
-                self.fall(Reason::Silence);
+    /// Runs the session's timers, and returns a packet if one is due. `jitter` is a random number
+    /// that shortens the next interval, so that systems do not synchronize (RFC 5880 section
+    /// 6.8.7).
+    pub(super) fn run_timers(&mut self, now: Instant, jitter: u32) -> Option<ControlPacket> {
+        if self
+            .detection_deadline
+            .is_some_and(|deadline| deadline <= now)
+        {
+            (self.detection_deadline, self.remote_discriminator) = (None, 0);
+            if self.state != SessionState::Down {
+                self.go_down(Diagnostic::DetectionTimeExpired);
             }
         }
-        if now < self.next {
+        if now < self.next_tx {
             return None;
         }
-        let pause = self.transmit().max(self.takes);
-        let least = 75;
-        let most = if self.terms.multiplier == 1 { 90 } else { 100 };
-        self.next = now + pause * (least + luck % (most - least + 1)) / 100;
-        // One that waits for the other side, or that the other side wants nothing from, is silent.
-        let silent = self.yours == 0 && self.terms.passive || self.is_up() && self.takes.is_zero();
-        (!silent).then(|| self.packet())
+        let interval = self.desired_tx_interval().max(self.remote_min_rx_interval);
+        let min_percent = 75;
+        let max_percent = if self.profile.detect_multiplier == 1 {
+            90
+        } else {
+            100
+        };
+        self.next_tx =
+            now + interval * (min_percent + jitter % (max_percent - min_percent + 1)) / 100;
+        // Send nothing while a passive session waits for its peer, or if the peer has asked for no
+        // periodic packets.
+        let silent = self.remote_discriminator == 0 && self.profile.passive
+            || self.is_up() && self.remote_min_rx_interval.is_zero();
+        (!silent).then(|| self.build_packet())
     }
 
-    fn fall(&mut self, reason: Reason) {
-        (self.state, self.reason, self.polls) = (State::Down, reason, false);
+    fn go_down(&mut self, diagnostic: Diagnostic) {
+        (self.state, self.diagnostic, self.poll_pending) = (SessionState::Down, diagnostic, false);
     }
 
-    fn transmit(&self) -> Duration {
+    fn desired_tx_interval(&self) -> Duration {
         match self.is_up() {
-            true => self.terms.transmit,
-            false => self.terms.transmit.max(SLOW),
+            true => self.profile.min_tx_interval,
+            false => self.profile.min_tx_interval.max(SLOW_TX_INTERVAL),
         }
     }
 
-    fn packet(&self) -> Packet {
-        Packet {
-            reason: self.reason as u8,
+    fn build_packet(&self) -> ControlPacket {
+        ControlPacket {
+            diagnostic: self.diagnostic as u8,
             state: self.state,
-            poll: self.polls,
-            last: false,
-            multiplier: self.terms.multiplier,
-            mine: self.mine,
-            yours: self.yours,
-            transmit: self.transmit(),
-            receive: self.terms.receive,
+            poll: self.poll_pending,
+            is_final: false,
+            detect_mult: self.profile.detect_multiplier,
+            my_discriminator: self.local_discriminator,
+            your_discriminator: self.remote_discriminator,
+            desired_min_tx_interval: self.desired_tx_interval(),
+            required_min_rx_interval: self.profile.min_rx_interval,
         }
     }
 }
@@ -248,26 +281,27 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    const TERMS: Detection = Detection {
-        transmit: Duration::from_millis(100),
-        receive: Duration::from_millis(100),
-        multiplier: 3,
+    const PROFILE: BfdConfig = BfdConfig {
+        min_tx_interval: Duration::from_millis(100),
+        min_rx_interval: Duration::from_millis(100),
+        detect_multiplier: 3,
         passive: false,
         minimum_ttl: 254,
     };
 
-    /// Lets both speak for so long, in steps of a millisecond.
-    fn speak(sides: &mut [Session; 2], from: Instant, millis: u64, hears: bool) -> Instant {
+    /// Runs both sessions for `millis` simulated milliseconds, and returns the end time. Packets
+    /// are delivered only if `link_up` is set.
+    fn simulate(sides: &mut [Session; 2], from: Instant, millis: u64, link_up: bool) -> Instant {
         let mut now = from;
         for _ in 0..millis {
             now += Duration::from_millis(1);
-            for it in 0..2 {
-                let mut packet = sides[it].tick(now, 7);
-                let mut to = 1 - it;
-                while let Some(said) = packet.filter(|_| hears) {
-                    let read = Packet::read(&said.bytes()).unwrap();
-                    assert_eq!(read, said);
-                    packet = sides[to].receive(&read, now);
+            for side in 0..2 {
+                let mut packet = sides[side].run_timers(now, 7);
+                let mut to = 1 - side;
+                while let Some(sent) = packet.filter(|_| link_up) {
+                    let parsed = ControlPacket::parse(&sent.to_bytes()).unwrap();
+                    assert_eq!(parsed, sent);
+                    packet = sides[to].handle_packet(&parsed, now);
                     to = 1 - to;
                 }
             }
@@ -276,32 +310,41 @@ mod tests {
     }
 
     #[test]
-    fn both_sides_come_up_and_notice_silence_within_three_packets() {
-        let began = Instant::now();
-        let mut sides = [1, 2].map(|mine| Session::new(TERMS, mine, began));
-        let up = speak(&mut sides, began, 3_000, true);
+    fn sessions_come_up_and_go_down_after_three_missed_packets() {
+        let start = Instant::now();
+        let mut sides = [1, 2].map(|discriminator| Session::new(PROFILE, discriminator, start));
+        let up = simulate(&mut sides, start, 3_000, true);
         assert!(sides.iter().all(Session::is_up));
-        let later = speak(&mut sides, up, 200, false);
-        assert!(sides.iter().all(Session::is_up), "too soon");
-        let later = speak(&mut sides, later, 110, false);
-        assert!(!sides.iter().any(Session::is_up), "too late");
-        speak(&mut sides, later, 4_000, true);
-        assert!(sides.iter().all(Session::is_up), "again");
+        let later = simulate(&mut sides, up, 200, false);
+        assert!(
+            sides.iter().all(Session::is_up),
+            "went down before the detection time"
+        );
+        let later = simulate(&mut sides, later, 110, false);
+        assert!(
+            !sides.iter().any(Session::is_up),
+            "still up after the detection time"
+        );
+        simulate(&mut sides, later, 4_000, true);
+        assert!(sides.iter().all(Session::is_up), "did not come up again");
     }
 
     #[test]
-    fn what_is_no_packet_or_of_another_session_changes_nothing() {
+    fn malformed_packets_and_packets_of_other_sessions_are_ignored() {
         let now = Instant::now();
-        let mut session = Session::new(TERMS, 5, now);
-        let good = Session::new(TERMS, 6, now).packet();
-        for len in 0..LEN {
-            assert_eq!(Packet::read(&good.bytes()[..len]), None);
+        let mut session = Session::new(PROFILE, 5, now);
+        let good = Session::new(PROFILE, 6, now).build_packet();
+        for len in 0..PACKET_LEN {
+            assert_eq!(ControlPacket::parse(&good.to_bytes()[..len]), None);
         }
-        let mut signed = good.bytes();
+        let mut signed = good.to_bytes();
         signed[1] |= 0b100;
-        assert_eq!(Packet::read(&signed), None);
-        let others = Packet { yours: 7, ..good };
-        assert_eq!(session.receive(&others, now), None);
-        assert_eq!(session.state, State::Down);
+        assert_eq!(ControlPacket::parse(&signed), None);
+        let other_session = ControlPacket {
+            your_discriminator: 7,
+            ..good
+        };
+        assert_eq!(session.handle_packet(&other_session, now), None);
+        assert_eq!(session.state, SessionState::Down);
     }
 }

@@ -1,4 +1,4 @@
-//! What is looked at and how: the state behind the screen, and the keys that change it.
+//! The UI state of `naru top`, and the key handling that changes it.
 
 use std::{
     net::IpAddr,
@@ -8,219 +8,225 @@ use std::{
 
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 
-use super::{poll::News, view_table::Sheet, views::View};
-use crate::{control::Owner, observe::dashboard::Picture};
+use super::{poll::PollUpdate, view_table::ViewTable, views::View};
+use crate::{control::ElectionReport, observe::dashboard::Dashboard};
 
-/// The column that a view is sorted by.
+/// The sort column and direction of a view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Sort {
-    /// Which.
+pub(super) struct SortOrder {
+    /// The index of the column to sort by.
     pub(super) column: usize,
-    /// The largest on top.
+    /// Whether the largest value comes first.
     pub(super) descending: bool,
 }
 
-/// The state behind the screen.
+/// The UI state of `naru top`.
 pub(super) struct App {
-    /// What is looked at.
+    /// The currently selected view.
     pub(super) view: View,
-    /// The service whose backends alone are shown.
-    pub(super) service: Option<String>,
-    /// Text that rows must have.
+    /// The service to which the backends view is restricted, if any.
+    pub(super) service_filter: Option<String>,
+    /// The text that a row must contain to be shown.
     pub(super) filter: String,
-    /// Whether keys go into the filter.
-    pub(super) typing: bool,
-    /// Whether what is shown stays.
+    /// Whether key presses edit the filter text.
+    pub(super) editing_filter: bool,
+    /// Whether the display is paused, so that new samples are not shown.
     pub(super) paused: bool,
-    /// Whether the keys are explained.
-    pub(super) help: bool,
-    /// What is shown.
-    pub(super) shown: Rc<Picture>,
-    /// Its table, in order.
-    pub(super) sheet: Sheet,
-    /// Place of the selected row.
+    /// Whether the help overlay is shown.
+    pub(super) show_help: bool,
+    /// The data on the screen. While paused, it is older than the latest sample.
+    pub(super) displayed: Rc<Dashboard>,
+    /// The current view's table, filtered and sorted.
+    pub(super) table: ViewTable,
+    /// The index of the selected row.
     pub(super) cursor: usize,
-    /// The first row on the screen.
-    pub(super) offset: usize,
-    /// Rows that the screen has room for.
-    pub(super) page: usize,
-    /// Why the agent does not answer.
-    silence: Option<String>,
-    latest: Rc<Picture>,
-    owner: Option<Owner>,
+    /// The index of the first visible row.
+    pub(super) scroll_offset: usize,
+    /// Number of rows that fit on the screen.
+    pub(super) page_rows: usize,
+    /// The error of the last request to the agent, if it failed.
+    last_error: Option<String>,
+    latest: Rc<Dashboard>,
+    election_report: Option<ElectionReport>,
     interval: Duration,
-    sorts: [Sort; 4],
-    /// Keys of the rows that were chosen; none: whatever is on top.
-    chosen: [Option<String>; 4],
+    sort_orders: [SortOrder; 4],
+    /// The key of the selected row in each view. `None` until the user selects a row.
+    selected_keys: [Option<String>; 4],
 }
 
-/// Whether to go on.
+/// Indicates whether the UI keeps running after a key press.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Next {
-    /// Do.
-    Go,
-    /// Leave.
+pub(super) enum KeyOutcome {
+    /// Keep running.
+    Continue,
+    /// Exit `naru top`.
     Quit,
 }
 
 impl App {
-    /// A view of the first answer; there is another one in every interval.
-    pub(super) fn new(view: View, first: Picture, interval: Duration) -> Self {
+    /// Creates the UI state from the first sample. `interval` is the expected time between samples.
+    pub(super) fn new(view: View, first: Dashboard, interval: Duration) -> Self {
         let first = Rc::new(first);
         let mut app = Self {
             view,
-            service: None,
+            service_filter: None,
             filter: String::new(),
-            typing: false,
+            editing_filter: false,
             paused: false,
-            help: false,
-            sheet: view.sheet(&first, None, None),
-            shown: Rc::clone(&first),
+            show_help: false,
+            table: view.build_table(&first, None, None),
+            displayed: Rc::clone(&first),
             cursor: 0,
-            offset: 0,
-            page: 1,
-            silence: None,
+            scroll_offset: 0,
+            page_rows: 1,
+            last_error: None,
             latest: first,
-            owner: None,
+            election_report: None,
             interval,
-            sorts: View::ALL.map(|view| Sort::by(view, view.main_column())),
-            chosen: [const { None }; 4],
+            sort_orders: View::ALL
+                .map(|view| SortOrder::default_for_column(view, view.default_sort_column())),
+            selected_keys: [const { None }; 4],
         };
-        app.refresh();
+        app.rebuild_table();
         app
     }
 
-    /// Takes in what became of asking.
-    pub(super) fn hear(&mut self, news: News) {
-        match news {
-            News::Sample(sample) => {
-                self.silence = None;
-                self.latest = Rc::new(Picture::new(*sample, Some(&self.latest)));
+    /// Applies an update from the polling thread and rebuilds the table.
+    pub(super) fn apply_update(&mut self, update: PollUpdate) {
+        match update {
+            PollUpdate::Sample(sample) => {
+                self.last_error = None;
+                self.latest = Rc::new(Dashboard::new(*sample, Some(&self.latest)));
                 if !self.paused {
-                    self.shown = Rc::clone(&self.latest);
+                    self.displayed = Rc::clone(&self.latest);
                 }
             }
-            News::Owner(owner) => self.owner = Some(owner),
-            News::Silence(why) => self.silence = Some(why),
+            PollUpdate::Election(report) => self.election_report = Some(report),
+            PollUpdate::Failed(reason) => self.last_error = Some(reason),
         }
-        self.refresh();
+        self.rebuild_table();
     }
 
-    /// Why what is shown is old, where it is.
-    pub(super) fn silence(&self, now: Instant) -> Option<String> {
-        let age = now.saturating_duration_since(self.latest.sample.status.at);
-        let why = match &self.silence {
-            Some(why) => why,
+    /// Returns a warning with the age of the data if the agent has failed to reply or its reply is
+    /// overdue.
+    pub(super) fn stale_data_warning(&self, now: Instant) -> Option<String> {
+        let age = now.saturating_duration_since(self.latest.sample.status.received_at);
+        let reason = match &self.last_error {
+            Some(reason) => reason,
             None if age > 3 * self.interval + Duration::from_secs(1) => "no reply yet",
             None => return None,
         };
-        Some(format!("NO ANSWER, data of {}s ago: {why}", age.as_secs()))
+        Some(format!(
+            "NO ANSWER, data of {}s ago: {reason}",
+            age.as_secs()
+        ))
     }
 
-    /// The address whose owner is to be asked for.
-    pub(super) fn address(&self) -> Option<IpAddr> {
-        let row = self.sheet.rows.get(self.cursor);
+    /// Returns the VIP selected in the owners view, whose election details should be fetched.
+    pub(super) fn selected_vip(&self) -> Option<IpAddr> {
+        let row = self.table.rows.get(self.cursor);
         row.filter(|_| self.view == View::Owners)?.key.parse().ok()
     }
 
-    /// What the view is sorted by.
-    pub(super) fn sort(&self) -> Sort {
-        self.sorts[self.view as usize]
+    /// Returns the sort order of the current view.
+    pub(super) fn sort_order(&self) -> SortOrder {
+        self.sort_orders[self.view as usize]
     }
 
-    /// Does what a key says.
-    pub(super) fn press(&mut self, key: KeyEvent) -> Next {
+    /// Handles a key press, and returns whether to continue or quit.
+    pub(super) fn handle_key(&mut self, key: KeyEvent) -> KeyOutcome {
         if key.modifiers.contains(KeyModifiers::CONTROL) {
             return match key.code {
-                KeyCode::Char('c') => Next::Quit,
-                _ => Next::Go,
+                KeyCode::Char('c') => KeyOutcome::Quit,
+                _ => KeyOutcome::Continue,
             };
         }
-        if self.help {
-            self.help = false;
-        } else if self.typing {
-            self.type_filter(key.code);
+        if self.show_help {
+            self.show_help = false;
+        } else if self.editing_filter {
+            self.handle_filter_key(key.code);
         } else {
-            return self.command(key.code);
+            return self.handle_command_key(key.code);
         }
-        Next::Go
+        KeyOutcome::Continue
     }
 
-    fn type_filter(&mut self, key: KeyCode) {
+    fn handle_filter_key(&mut self, key: KeyCode) {
         match key {
             KeyCode::Char(letter) => self.filter.push(letter),
             KeyCode::Backspace => {
                 self.filter.pop();
             }
-            KeyCode::Enter => self.typing = false,
+            KeyCode::Enter => self.editing_filter = false,
             KeyCode::Esc => {
-                self.typing = false;
+                self.editing_filter = false;
                 self.filter.clear();
             }
             KeyCode::Up | KeyCode::Down => {
-                self.typing = false;
-                self.command(key);
+                self.editing_filter = false;
+                self.handle_command_key(key);
             }
             _ => {}
         }
-        self.refresh();
+        self.rebuild_table();
     }
 
-    fn command(&mut self, key: KeyCode) -> Next {
-        let last = self.sheet.rows.len().saturating_sub(1);
-        let page = self.page.max(1);
+    fn handle_command_key(&mut self, key: KeyCode) -> KeyOutcome {
+        let last = self.table.rows.len().saturating_sub(1);
+        let page = self.page_rows.max(1);
         match key {
-            KeyCode::Char('q') => return Next::Quit,
-            // Out of what was gone into last.
+            KeyCode::Char('q') => return KeyOutcome::Quit,
+            // Esc goes back one level: it clears the filter, then leaves the service, then quits.
             KeyCode::Esc if !self.filter.is_empty() => self.filter.clear(),
-            KeyCode::Esc if self.service.is_some() => self.look_at(View::Services),
-            KeyCode::Esc => return Next::Quit,
-            KeyCode::Tab => self.turn(1),
-            KeyCode::BackTab => self.turn(View::ALL.len() - 1),
+            KeyCode::Esc if self.service_filter.is_some() => self.switch_view(View::Services),
+            KeyCode::Esc => return KeyOutcome::Quit,
+            KeyCode::Tab => self.cycle_view(1),
+            KeyCode::BackTab => self.cycle_view(View::ALL.len() - 1),
             KeyCode::Char(digit @ '1'..='4') => {
-                self.look_at(View::ALL[digit as usize - '1' as usize]);
+                self.switch_view(View::ALL[digit as usize - '1' as usize]);
             }
-            KeyCode::Up | KeyCode::Char('k') => self.choose(self.cursor.saturating_sub(1)),
-            KeyCode::Down | KeyCode::Char('j') => self.choose(last.min(self.cursor + 1)),
-            KeyCode::PageUp => self.choose(self.cursor.saturating_sub(page)),
-            KeyCode::PageDown => self.choose(last.min(self.cursor + page)),
-            KeyCode::Home => self.choose(0),
-            KeyCode::End => self.choose(last),
-            KeyCode::Enter => self.enter(),
+            KeyCode::Up | KeyCode::Char('k') => self.select_row(self.cursor.saturating_sub(1)),
+            KeyCode::Down | KeyCode::Char('j') => self.select_row(last.min(self.cursor + 1)),
+            KeyCode::PageUp => self.select_row(self.cursor.saturating_sub(page)),
+            KeyCode::PageDown => self.select_row(last.min(self.cursor + page)),
+            KeyCode::Home => self.select_row(0),
+            KeyCode::End => self.select_row(last),
+            KeyCode::Enter => self.open_selected_service(),
             KeyCode::Char('s') => {
-                let column = (self.sort().column + 1) % self.view.columns().len();
-                self.sorts[self.view as usize] = Sort::by(self.view, column);
+                let column = (self.sort_order().column + 1) % self.view.columns().len();
+                self.sort_orders[self.view as usize] =
+                    SortOrder::default_for_column(self.view, column);
             }
             KeyCode::Char('r') => {
-                let sort = &mut self.sorts[self.view as usize];
+                let sort = &mut self.sort_orders[self.view as usize];
                 sort.descending = !sort.descending;
             }
-            KeyCode::Char('/') => self.typing = true,
+            KeyCode::Char('/') => self.editing_filter = true,
             KeyCode::Char('p' | ' ') => {
                 self.paused = !self.paused;
-                self.shown = Rc::clone(&self.latest);
+                self.displayed = Rc::clone(&self.latest);
             }
-            KeyCode::Char('?' | 'h') => self.help = true,
-            _ => return Next::Go,
+            KeyCode::Char('?' | 'h') => self.show_help = true,
+            _ => return KeyOutcome::Continue,
         }
-        self.refresh();
-        Next::Go
+        self.rebuild_table();
+        KeyOutcome::Continue
     }
 
-    fn turn(&mut self, by: usize) {
-        self.look_at(View::ALL[(self.view as usize + by) % View::ALL.len()]);
+    fn cycle_view(&mut self, steps: usize) {
+        self.switch_view(View::ALL[(self.view as usize + steps) % View::ALL.len()]);
     }
 
-    fn look_at(&mut self, view: View) {
+    fn switch_view(&mut self, view: View) {
         self.view = view;
-        self.service = None;
+        self.service_filter = None;
         self.filter.clear();
-        (self.cursor, self.offset) = (0, 0);
+        (self.cursor, self.scroll_offset) = (0, 0);
     }
 
-    /// From a service to its backends.
-    fn enter(&mut self) {
-        let Some(row) = self.sheet.rows.get(self.cursor) else {
+    /// Switches from the selected service to the list of its backends.
+    fn open_selected_service(&mut self) {
+        let Some(row) = self.table.rows.get(self.cursor) else {
             return;
         };
         if self.view != View::Services {
@@ -228,36 +234,42 @@ impl App {
         }
         let key = row.key.clone();
         let name = key.split(' ').next().map(str::to_owned);
-        self.look_at(View::Backends);
-        self.chosen[View::Services as usize] = Some(key);
-        self.chosen[View::Backends as usize] = None;
-        self.service = name;
+        self.switch_view(View::Backends);
+        self.selected_keys[View::Services as usize] = Some(key);
+        self.selected_keys[View::Backends as usize] = None;
+        self.service_filter = name;
     }
 
-    fn choose(&mut self, place: usize) {
-        self.cursor = place;
-        let key = self.sheet.rows.get(place).map(|row| row.key.clone());
-        self.chosen[self.view as usize] = key;
+    fn select_row(&mut self, index: usize) {
+        self.cursor = index;
+        let key = self.table.rows.get(index).map(|row| row.key.clone());
+        self.selected_keys[self.view as usize] = key;
     }
 
-    /// Makes the table anew, with the same row selected if it is still there.
-    fn refresh(&mut self) {
-        let service = self.service.as_deref();
-        self.sheet = self.view.sheet(&self.shown, service, self.owner.as_ref());
-        self.sheet.filter(&self.filter);
-        let sort = self.sort();
-        self.sheet.sort(sort.column, sort.descending);
-        let chosen = self.chosen[self.view as usize].as_ref();
-        let place = chosen.and_then(|key| self.sheet.rows.iter().position(|it| it.key == *key));
-        let last = self.sheet.rows.len().saturating_sub(1);
-        self.cursor = place.unwrap_or(self.cursor).min(last);
+    /// Rebuilds the table, and keeps the selected row selected if it still exists.
+    fn rebuild_table(&mut self) {
+        let service = self.service_filter.as_deref();
+        self.table = self
+            .view
+            .build_table(&self.displayed, service, self.election_report.as_ref());
+        self.table.filter(&self.filter);
+        let sort = self.sort_order();
+        self.table.sort(sort.column, sort.descending);
+        let selected_key = self.selected_keys[self.view as usize].as_ref();
+        let index =
+            selected_key.and_then(|key| self.table.rows.iter().position(|row| row.key == *key));
+        let last = self.table.rows.len().saturating_sub(1);
+        self.cursor = index.unwrap_or(self.cursor).min(last);
     }
 }
 
-impl Sort {
-    /// Names from the first on, numbers from the largest.
-    fn by(view: View, column: usize) -> Self {
-        let descending = view.columns().get(column).is_some_and(|it| it.number);
+impl SortOrder {
+    /// Returns the default order for a column: ascending for text, descending for numbers.
+    fn default_for_column(view: View, column: usize) -> Self {
+        let descending = view
+            .columns()
+            .get(column)
+            .is_some_and(|column| column.is_numeric);
         Self { column, descending }
     }
 }

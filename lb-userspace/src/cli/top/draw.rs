@@ -1,4 +1,4 @@
-//! The screen.
+//! Renders the screen of `naru top`.
 
 use std::time::Instant;
 
@@ -12,11 +12,11 @@ use ratatui::{
 
 use super::{
     app::App,
-    view_table::{Mood, cut},
+    view_table::{Severity, truncate_middle},
     views::View,
 };
 
-const KEYS: &[(&str, &str)] = &[
+const KEY_HINTS: &[(&str, &str)] = &[
     ("q", "quit"),
     ("Tab", "view"),
     ("Enter", "backends"),
@@ -47,25 +47,25 @@ HERE    what the local node does about the address
 
 A wider terminal shows more columns.";
 
-/// Colours, where they are wanted.
+/// Maps severities to terminal styles.
 #[derive(Clone, Copy)]
 pub(super) struct Palette {
-    /// Whether they are.
-    pub(super) colours: bool,
+    /// Whether colours are enabled.
+    pub(super) use_colours: bool,
 }
 
 impl Palette {
-    fn of(self, mood: Mood) -> Style {
-        match mood {
-            Mood::Odd if self.colours => Style::new().fg(Color::Yellow),
-            Mood::Bad if self.colours => Style::new().fg(Color::Red),
+    fn style_for(self, severity: Severity) -> Style {
+        match severity {
+            Severity::Warning if self.use_colours => Style::new().fg(Color::Yellow),
+            Severity::Critical if self.use_colours => Style::new().fg(Color::Red),
             _ => Style::new(),
         }
     }
 }
 
-/// Draws everything, as it is now.
-pub(super) fn draw(frame: &mut Frame<'_>, app: &mut App, palette: Palette, now: Instant) {
+/// Draws the whole screen from the current UI state.
+pub(super) fn draw_screen(frame: &mut Frame<'_>, app: &mut App, palette: Palette, now: Instant) {
     let areas = Layout::vertical([
         Constraint::Length(4),
         Constraint::Length(1),
@@ -73,43 +73,45 @@ pub(super) fn draw(frame: &mut Frame<'_>, app: &mut App, palette: Palette, now: 
         Constraint::Length(2),
         Constraint::Length(1),
     ]);
-    let [head, tabs, table, detail, foot] = areas.areas(frame.area());
-    frame.render_widget(headline(app, palette, now, head.width), head);
+    let [header, tabs, table, detail, footer] = areas.areas(frame.area());
+    frame.render_widget(header_text(app, palette, now, header.width), header);
     frame.render_widget(tab_line(app), tabs);
-    app.page = usize::from(table.height.saturating_sub(1));
+    app.page_rows = usize::from(table.height.saturating_sub(1));
     draw_table(frame, app, palette, table);
-    let selected = app.sheet.rows.get(app.cursor);
-    let told = selected.map_or("", |row| row.detail.as_str());
-    let told = Paragraph::new(told).wrap(Wrap { trim: true });
-    frame.render_widget(told.style(Modifier::DIM), detail);
-    frame.render_widget(foot_line(app), foot);
-    if app.help {
-        help(frame);
+    let selected = app.table.rows.get(app.cursor);
+    let detail_text = selected.map_or("", |row| row.detail.as_str());
+    let detail_text = Paragraph::new(detail_text).wrap(Wrap { trim: true });
+    frame.render_widget(detail_text.style(Modifier::DIM), detail);
+    frame.render_widget(footer_line(app), footer);
+    if app.show_help {
+        draw_help(frame);
     }
 }
 
-fn headline(app: &App, palette: Palette, now: Instant, width: u16) -> Text<'static> {
-    let fit = |line: &str| {
-        let long = line.chars().count() > usize::from(width);
-        let kept = line.chars().take(usize::from(width) - usize::from(long));
-        kept.chain(long.then_some('…')).collect::<String>()
+fn header_text(app: &App, palette: Palette, now: Instant, width: u16) -> Text<'static> {
+    let truncate = |line: &str| {
+        let too_long = line.chars().count() > usize::from(width);
+        let visible = line
+            .chars()
+            .take(usize::from(width) - usize::from(too_long));
+        visible.chain(too_long.then_some('…')).collect::<String>()
     };
-    let [agent, source, traffic] = app.shown.headline();
-    let (alert, mood) = match (app.silence(now), app.shown.alert()) {
-        (Some(silence), _) => (silence, Mood::Bad),
-        (None, Some((alert, true))) => (alert, Mood::Bad),
-        (None, Some((alert, false))) => (alert, Mood::Odd),
-        (None, None) => (String::new(), Mood::Well),
+    let [agent, source, traffic] = app.displayed.header_lines();
+    let (alert, severity) = match (app.stale_data_warning(now), app.displayed.alert_line()) {
+        (Some(warning), _) => (warning, Severity::Critical),
+        (None, Some((alert, true))) => (alert, Severity::Critical),
+        (None, Some((alert, false))) => (alert, Severity::Warning),
+        (None, None) => (String::new(), Severity::Normal),
     };
-    let refused = match app.shown.sample.status.is.source.current {
-        true => Mood::Well,
-        false => Mood::Bad,
+    let source_severity = match app.displayed.sample.status.value.source.is_current {
+        true => Severity::Normal,
+        false => Severity::Critical,
     };
     Text::from(vec![
-        Line::styled(fit(&agent), Modifier::BOLD),
-        Line::styled(fit(&source), palette.of(refused)),
-        Line::styled(fit(&traffic), Modifier::BOLD),
-        Line::styled(fit(&alert), palette.of(mood)),
+        Line::styled(truncate(&agent), Modifier::BOLD),
+        Line::styled(truncate(&source), palette.style_for(source_severity)),
+        Line::styled(truncate(&traffic), Modifier::BOLD),
+        Line::styled(truncate(&alert), palette.style_for(severity)),
     ])
 }
 
@@ -120,32 +122,41 @@ fn tab_line(app: &App) -> Line<'static> {
             true => Style::new().add_modifier(Modifier::REVERSED),
             false => Style::new(),
         };
-        spans.push(Span::styled(format!(" {number} {} ", view.name()), style));
+        spans.push(Span::styled(format!(" {number} {} ", view.title()), style));
     }
-    if let Some(service) = &app.service {
+    if let Some(service) = &app.service_filter {
         spans.push(Span::raw(format!(" of {service}")));
     }
     Line::from(spans)
 }
 
 fn draw_table(frame: &mut Frame<'_>, app: &mut App, palette: Palette, area: Rect) {
-    // The selected row stays on the screen.
-    let first = (app.cursor + 1).saturating_sub(app.page.max(1));
-    let full = app.sheet.rows.len().saturating_sub(app.page);
-    app.offset = app.offset.clamp(first, app.cursor.max(first)).min(full);
-    let (sheet, sort) = (&app.sheet, app.sort());
-    let columns = sheet.fit(usize::from(area.width), sort.column);
+    // Scroll so that the selected row stays visible.
+    let min_offset = (app.cursor + 1).saturating_sub(app.page_rows.max(1));
+    let max_offset = app.table.rows.len().saturating_sub(app.page_rows);
+    app.scroll_offset = app
+        .scroll_offset
+        .clamp(min_offset, app.cursor.max(min_offset))
+        .min(max_offset);
+    let (view_table, sort) = (&app.table, app.sort_order());
+    let columns = view_table.fit_columns(usize::from(area.width), sort.column);
     let aligned = |index: usize, width: usize, text: String| {
-        let number = sheet.columns.get(index).is_some_and(|it| it.number);
-        let text = cut(&text, width);
-        Text::from(text).alignment(if number {
+        let is_numeric = view_table
+            .columns
+            .get(index)
+            .is_some_and(|column| column.is_numeric);
+        let text = truncate_middle(&text, width);
+        Text::from(text).alignment(if is_numeric {
             Alignment::Right
         } else {
             Alignment::Left
         })
     };
-    let head = columns.iter().map(|&(index, width)| {
-        let name = sheet.columns.get(index).map_or("", |it| it.name);
+    let header = columns.iter().map(|&(index, width)| {
+        let name = view_table
+            .columns
+            .get(index)
+            .map_or("", |column| column.name);
         let arrow = match (index == sort.column, sort.descending) {
             (true, true) => "↓",
             (true, false) => "↑",
@@ -153,20 +164,20 @@ fn draw_table(frame: &mut Frame<'_>, app: &mut App, palette: Palette, area: Rect
         };
         aligned(index, width, format!("{name}{arrow}"))
     });
-    let head = Row::new(head).style(Modifier::BOLD);
-    let shown = sheet
+    let header = Row::new(header).style(Modifier::BOLD);
+    let visible_rows = view_table
         .rows
         .iter()
         .enumerate()
-        .skip(app.offset)
-        .take(app.page);
-    let rows = shown.map(|(place, row)| {
+        .skip(app.scroll_offset)
+        .take(app.page_rows);
+    let rows = visible_rows.map(|(row_index, row)| {
         let cells = columns.iter().map(|&(index, width)| {
             let cell = row.cells.get(index).map(ToString::to_string);
             aligned(index, width, cell.unwrap_or_default())
         });
-        let style = palette.of(row.mood);
-        Row::new(cells.collect::<Vec<_>>()).style(match place == app.cursor {
+        let style = palette.style_for(row.severity);
+        Row::new(cells.collect::<Vec<_>>()).style(match row_index == app.cursor {
             true => style.add_modifier(Modifier::REVERSED),
             false => style,
         })
@@ -175,23 +186,23 @@ fn draw_table(frame: &mut Frame<'_>, app: &mut App, palette: Palette, area: Rect
         let width = u16::try_from(width).unwrap_or(u16::MAX);
         Constraint::Length(width)
     });
-    let table = Table::new(rows, widths).header(head).column_spacing(1);
+    let table = Table::new(rows, widths).header(header).column_spacing(1);
     frame.render_widget(table, area);
-    if sheet.rows.is_empty() && area.height > 1 {
+    if view_table.rows.is_empty() && area.height > 1 {
         let below = Rect::new(area.x, area.y + 1, area.width, 1);
-        let none = match (app.view, app.filter.is_empty()) {
+        let placeholder = match (app.view, app.filter.is_empty()) {
             (_, false) => "no row has this text; Esc shows all rows",
             (View::Services, true) => "no services",
             (View::Backends, true) => "no backends",
             (View::Owners, true) => "no virtual IPs",
             (View::Verdicts, true) => "no packets yet",
         };
-        frame.render_widget(Line::from(none), below);
+        frame.render_widget(Line::from(placeholder), below);
     }
 }
 
-fn foot_line(app: &App) -> Line<'static> {
-    if app.typing {
+fn footer_line(app: &App) -> Line<'static> {
+    if app.editing_filter {
         return Line::from(format!("/{}█   Enter keeps it, Esc shows all", app.filter));
     }
     let mut spans = Vec::new();
@@ -203,12 +214,12 @@ fn foot_line(app: &App) -> Line<'static> {
     if !app.filter.is_empty() {
         spans.push(Span::raw(format!("/{}  ", app.filter)));
     }
-    for (key, what) in KEYS {
+    for (key, action) in KEY_HINTS {
         let bold = Style::new().add_modifier(Modifier::BOLD);
         spans.push(Span::styled(*key, bold));
-        spans.push(Span::raw(format!(" {what}  ")));
+        spans.push(Span::raw(format!(" {action}  ")));
     }
-    let rows = app.sheet.rows.len();
+    let rows = app.table.rows.len();
     spans.push(Span::raw(match rows {
         0 => String::new(),
         _ => format!("{}/{rows}", app.cursor + 1),
@@ -216,12 +227,12 @@ fn foot_line(app: &App) -> Line<'static> {
     Line::from(spans)
 }
 
-fn help(frame: &mut Frame<'_>) {
-    let size = |all: usize| u16::try_from(all + 2).unwrap_or(u16::MAX);
-    let wide = HELP.lines().map(|it| it.chars().count()).max();
+fn draw_help(frame: &mut Frame<'_>) {
+    let with_border = |content: usize| u16::try_from(content + 2).unwrap_or(u16::MAX);
+    let text_width = HELP.lines().map(|line| line.chars().count()).max();
     let area = frame.area().centered(
-        Constraint::Length(size(wide.unwrap_or_default())),
-        Constraint::Length(size(HELP.lines().count())),
+        Constraint::Length(with_border(text_width.unwrap_or_default())),
+        Constraint::Length(with_border(HELP.lines().count())),
     );
     frame.render_widget(Clear, area);
     let block = Block::bordered().title(" naru top ");

@@ -1,4 +1,4 @@
-//! `naru top`: what goes through the running agent, on a terminal that is drawn again and again.
+//! `naru top`: a live terminal view of the running agent's traffic.
 
 mod app;
 mod draw;
@@ -28,17 +28,17 @@ use signal_hook::{
 };
 
 use self::{
-    app::{App, Next},
+    app::{App, KeyOutcome},
     draw::Palette,
     views::View,
 };
 use super::{Cli, table};
-use crate::observe::dashboard::Picture;
+use crate::observe::dashboard::Dashboard;
 
-/// How long a key is waited for before looking whether there are news.
-const TICK: Duration = Duration::from_millis(100);
-/// How often the screen is drawn where nothing happens: it tells how old data are.
-const REDRAW: Duration = Duration::from_secs(1);
+/// Time to wait for a key press before checking for new data from the agent.
+const KEY_POLL_TIMEOUT: Duration = Duration::from_millis(100);
+/// Interval at which an unchanged screen is redrawn, to keep the displayed age of the data current.
+const REDRAW_INTERVAL: Duration = Duration::from_secs(1);
 
 const EXAMPLES: &str = "\
 Rates are averages over one interval. A narrow terminal shows fewer columns.
@@ -54,127 +54,139 @@ Examples:
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct Args {
-    /// The first view
+    /// The view to show at startup
     #[arg(long, value_name = "VIEW", default_value = "services")]
     view: View,
-    /// Length of an interval
-    #[arg(long, value_name = "SECONDS", default_value = "1", value_parser = interval)]
+    /// Seconds between updates, over which the rates are averaged
+    #[arg(long, value_name = "SECONDS", default_value = "1", value_parser = parse_interval)]
     interval: Duration,
     /// Print one interval as plain text and exit
     #[arg(long)]
     pub(super) once: bool,
 }
 
-fn interval(text: &str) -> Result<Duration, String> {
-    let seconds = text.parse().ok().filter(|it| (0.1..=3600.0).contains(it));
+fn parse_interval(text: &str) -> Result<Duration, String> {
+    let seconds = text
+        .parse()
+        .ok()
+        .filter(|seconds| (0.1..=3600.0).contains(seconds));
     let seconds = seconds.ok_or("write seconds, from 0.1 to 3600")?;
     Ok(Duration::from_secs_f64(seconds))
 }
 
-/// Shows the agent until somebody quits, or once.
+/// Runs the interactive view until the user quits, or prints one interval with `--once`.
 ///
 /// # Errors
-/// Where no agent answers at first, or the terminal cannot be used.
+/// Fails if the first request to the agent fails, or if the terminal cannot be used.
 pub(super) fn run(args: &Args, run_dir: &Path) -> anyhow::Result<ExitCode> {
     if args.once {
-        once(args, run_dir)?;
+        print_once(args, run_dir)?;
     } else if stdout().is_terminal() {
-        watch(args, run_dir)?;
+        run_interactive(args, run_dir)?;
     } else {
-        let what = "standard output is not a terminal: use `naru top --once` for text, or `naru \
+        let message = "standard output is not a terminal: use `naru top --once` for text, or `naru \
                     services -o json` for programs";
-        let error = Cli::command().error(ErrorKind::MissingRequiredArgument, what);
+        let error = Cli::command().error(ErrorKind::MissingRequiredArgument, message);
         error.print().context("standard error")?;
-        // As of all command lines that are not understood.
+        // Use the same exit status as for any other invalid command line.
         return Ok(ExitCode::from(2));
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn once(args: &Args, run_dir: &Path) -> anyhow::Result<()> {
-    let before = Picture::new(poll::take(run_dir)?, None);
+fn print_once(args: &Args, run_dir: &Path) -> anyhow::Result<()> {
+    let previous = Dashboard::new(poll::fetch_sample(run_dir)?, None);
     thread::sleep(args.interval);
-    let now = Picture::new(poll::take(run_dir)?, Some(&before));
-    for line in now.headline() {
+    let dashboard = Dashboard::new(poll::fetch_sample(run_dir)?, Some(&previous));
+    for line in dashboard.header_lines() {
         println!("{line}");
     }
-    if let Some((alert, _)) = now.alert() {
+    if let Some((alert, _)) = dashboard.alert_line() {
         println!("{alert}");
     }
     println!();
-    let sheet = App::new(args.view, now, args.interval).sheet;
-    let head: Vec<&str> = sheet.columns.iter().map(|it| it.name).collect();
-    let texts = sheet.columns.iter().filter(|it| !it.number).count();
-    let mut table = table::table(&head, texts);
-    for row in &sheet.rows {
+    let view_table = App::new(args.view, dashboard, args.interval).table;
+    let header: Vec<&str> = view_table
+        .columns
+        .iter()
+        .map(|column| column.name)
+        .collect();
+    let text_columns = view_table
+        .columns
+        .iter()
+        .filter(|column| !column.is_numeric)
+        .count();
+    let mut table = table::new_table(&header, text_columns);
+    for row in &view_table.rows {
         table.add_row(&row.cells);
     }
-    table::print(&table);
+    table::print_table(&table);
     Ok(())
 }
 
-/// Gives the terminal back, however this ends; a panic does so before it is told.
-struct Restore;
+/// A guard that restores the terminal when dropped. On a panic, ratatui's hook restores it before
+/// the message is printed.
+struct TerminalGuard;
 
-impl Drop for Restore {
+impl Drop for TerminalGuard {
     fn drop(&mut self) {
-        // Where that fails the terminal is gone, and with it whoever could be told.
+        // If this fails, the terminal is gone and there is nowhere to report the error.
         let _ = ratatui::try_restore();
     }
 }
 
-fn watch(args: &Args, run_dir: &Path) -> anyhow::Result<()> {
-    let first = Picture::new(poll::take(run_dir)?, None);
+fn run_interactive(args: &Args, run_dir: &Path) -> anyhow::Result<()> {
+    let first = Dashboard::new(poll::fetch_sample(run_dir)?, None);
     let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP]).context("signals")?;
     thread::spawn(move || {
         if signals.forever().next().is_some() {
-            // Not left to the loop below: where the terminal is gone, waiting for a key
-            // never ends.
-            drop(Restore);
+            // Exit here instead of in the main loop, because waiting for a key never returns once
+            // the terminal is gone.
+            drop(TerminalGuard);
             process::exit(0);
         }
     });
-    let (want, wanted) = mpsc::channel();
-    let (tell, news) = mpsc::channel();
+    let (vip_sender, vip_receiver) = mpsc::channel();
+    let (update_sender, updates) = mpsc::channel();
     let (dir, interval) = (run_dir.to_owned(), args.interval);
-    thread::spawn(move || poll::watch(&dir, interval, &wanted, &tell));
+    thread::spawn(move || poll::poll_agent(&dir, interval, &vip_receiver, &update_sender));
 
     let palette = Palette {
-        colours: env::var_os("NO_COLOR").is_none_or(|it| it.is_empty()),
+        use_colours: env::var_os("NO_COLOR").is_none_or(|value| value.is_empty()),
     };
-    let _restore = Restore;
+    let _guard = TerminalGuard;
     let mut terminal = ratatui::try_init().context("the terminal cannot be used")?;
     let mut app = App::new(args.view, first, args.interval);
-    let (mut asked, mut drawn) = (None, None);
+    let (mut requested_vip, mut drawn_at) = (None, None);
     loop {
         loop {
-            match news.try_recv() {
-                Ok(it) => app.hear(it),
+            match updates.try_recv() {
+                Ok(update) => app.apply_update(update),
                 Err(TryRecvError::Empty) => break,
-                Err(TryRecvError::Disconnected) => anyhow::bail!(
-                    "the thread that asks the agent \
-                                                                  has ended"
-                ),
+                Err(TryRecvError::Disconnected) => {
+                    anyhow::bail!("the thread that polls the agent has ended")
+                }
             }
-            drawn = None;
+            drawn_at = None;
         }
         let now = Instant::now();
-        if drawn.is_none_or(|at| now.saturating_duration_since(at) >= REDRAW) {
+        if drawn_at.is_none_or(|at| now.saturating_duration_since(at) >= REDRAW_INTERVAL) {
             terminal
-                .draw(|frame| draw::draw(frame, &mut app, palette, now))
+                .draw(|frame| draw::draw_screen(frame, &mut app, palette, now))
                 .context("the terminal")?;
-            drawn = Some(now);
+            drawn_at = Some(now);
         }
-        if asked != app.address() {
-            asked = app.address();
-            want.send(asked)
-                .context("the thread that asks the agent has ended")?;
+        if requested_vip != app.selected_vip() {
+            requested_vip = app.selected_vip();
+            vip_sender
+                .send(requested_vip)
+                .context("the thread that polls the agent has ended")?;
         }
-        if event::poll(TICK).context("the terminal")? {
-            drawn = None;
+        if event::poll(KEY_POLL_TIMEOUT).context("the terminal")? {
+            drawn_at = None;
             if let Event::Key(key) = event::read().context("the terminal")?
                 && key.kind != KeyEventKind::Release
-                && app.press(key) == Next::Quit
+                && app.handle_key(key) == KeyOutcome::Quit
             {
                 return Ok(());
             }

@@ -1,4 +1,4 @@
-//! Asking the agent, once and again and again.
+//! Polls the agent over the control socket for `naru top`.
 
 use std::{
     net::IpAddr,
@@ -9,77 +9,84 @@ use std::{
 
 use crate::{
     control::{
-        Owner, Reply, Request,
+        ElectionReport, Reply, Request,
         client::{self, ClientError},
     },
-    observe::dashboard::{STRANGE, Sample, Timed},
+    observe::dashboard::{Sample, Timestamped, UNEXPECTED_REPLY},
 };
 
-/// How much longer than its answers took an agent is left alone, so that a terminal takes
-/// no more than a tenth of one that has tens of thousands of services.
-const REST: u32 = 9;
+/// Minimum idle time between samples, as a multiple of the time that the last sample took. It
+/// limits `naru top` to a tenth of the agent's time, even with tens of thousands of services.
+const IDLE_FACTOR: u32 = 9;
 
-/// What becomes of asking.
-pub(super) enum News {
-    /// The agent answered.
+/// A message from the polling thread to the UI.
+pub(super) enum PollUpdate {
+    /// A new sample of the agent's status and counters.
     Sample(Box<Sample>),
-    /// What it says of the address that was asked for.
-    Owner(Owner),
-    /// It did not answer, and why.
-    Silence(String),
+    /// The election result for the selected VIP.
+    Election(ElectionReport),
+    /// A request to the agent failed. Contains the error message.
+    Failed(String),
 }
 
-/// Asks for everything.
+/// Fetches the agent's status, services and backends.
 ///
 /// # Errors
-/// Where no agent answers, or says something else.
-pub(super) fn take(run_dir: &Path) -> Result<Sample, ClientError> {
-    let [status, services, backends] = Sample::REQUESTS.map(|it| ask(run_dir, &it));
-    Sample::read([status?, services?, backends?]).map_err(ClientError::Failed)
+/// Fails if the agent does not reply, or sends an unexpected reply.
+pub(super) fn fetch_sample(run_dir: &Path) -> Result<Sample, ClientError> {
+    let [status, services, backends] =
+        Sample::REQUESTS.map(|request| send_timed_request(run_dir, &request));
+    Sample::from_replies([status?, services?, backends?]).map_err(ClientError::Failed)
 }
 
-fn ask(run_dir: &Path, request: &Request) -> Result<Timed<Reply>, ClientError> {
-    Ok(Timed::now(client::call(run_dir, request)?))
+fn send_timed_request(
+    run_dir: &Path,
+    request: &Request,
+) -> Result<Timestamped<Reply>, ClientError> {
+    Ok(Timestamped::now(client::send_request(run_dir, request)?))
 }
 
-/// Asks in every interval, and right away of an address that is `wanted`, until nobody
-/// wants anything any more.
-pub(super) fn watch(
+/// Fetches a sample in every `interval`, and the election result for the selected VIP as soon as
+/// the selection changes. Returns when the UI closes its channels.
+pub(super) fn poll_agent(
     run_dir: &Path,
     interval: Duration,
-    wanted: &Receiver<Option<IpAddr>>,
-    news: &Sender<News>,
+    selected_vips: &Receiver<Option<IpAddr>>,
+    updates: &Sender<PollUpdate>,
 ) {
-    let mut next = Instant::now() + interval;
+    let mut next_sample_at = Instant::now() + interval;
     let mut vip = None;
     loop {
-        let sample = match wanted.recv_timeout(next.saturating_duration_since(Instant::now())) {
+        let sample = match selected_vips
+            .recv_timeout(next_sample_at.saturating_duration_since(Instant::now()))
+        {
             Ok(ip) => {
                 vip = ip;
                 None
             }
             Err(RecvTimeoutError::Timeout) => {
-                let begun = Instant::now();
-                let sample = take(run_dir).map(|it| News::Sample(Box::new(it)));
-                next = begun + interval.max(begun.elapsed() * (REST + 1));
+                let start = Instant::now();
+                let sample =
+                    fetch_sample(run_dir).map(|sample| PollUpdate::Sample(Box::new(sample)));
+                next_sample_at = start + interval.max(start.elapsed() * (IDLE_FACTOR + 1));
                 Some(sample)
             }
             Err(RecvTimeoutError::Disconnected) => return,
         };
-        let owner = vip.into_iter().map(|ip| owner(run_dir, ip));
-        for told in sample.into_iter().chain(owner) {
-            let told = told.unwrap_or_else(|error| News::Silence(error.to_string()));
-            if news.send(told).is_err() {
+        let election = vip.into_iter().map(|ip| fetch_election(run_dir, ip));
+        for update in sample.into_iter().chain(election) {
+            let update = update.unwrap_or_else(|error| PollUpdate::Failed(error.to_string()));
+            if updates.send(update).is_err() {
                 return;
             }
         }
     }
 }
 
-fn owner(run_dir: &Path, ip: IpAddr) -> Result<News, ClientError> {
+fn fetch_election(run_dir: &Path, ip: IpAddr) -> Result<PollUpdate, ClientError> {
     let request = Request::Owner { ip, nodes: None };
-    match ask(run_dir, &request)?.is {
-        Reply::Owner(it) => Ok(News::Owner(it)),
-        _ => Err(ClientError::Failed(STRANGE.to_owned())),
+    match send_timed_request(run_dir, &request)?.value {
+        Reply::Owner(report) => Ok(PollUpdate::Election(report)),
+        _ => Err(ClientError::Failed(UNEXPECTED_REPLY.to_owned())),
     }
 }

@@ -1,4 +1,4 @@
-//! What is on the screen after answers and keys.
+//! Tests of the screen that `naru top` renders for given samples and key presses.
 
 use std::{
     collections::BTreeMap,
@@ -13,26 +13,27 @@ use ratatui::{
 use serde_json::{Value, json};
 
 use super::{
-    app::{App, Next},
-    draw::{Palette, draw},
-    poll::News,
+    app::{App, KeyOutcome},
+    draw::{Palette, draw_screen},
+    poll::PollUpdate,
     views::View,
 };
 use crate::{
-    control::Owner,
-    observe::dashboard::{Picture, Sample, Timed},
+    control::ElectionReport,
+    observe::dashboard::{Dashboard, Sample, Timestamped},
 };
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// An agent whose answers are made up, and the screen on which they are looked at.
-struct Scene {
+/// A `naru top` instance that is fed with synthetic samples and rendered to a test terminal.
+struct TestUi {
     start: Instant,
     app: App,
 }
 
-/// What an agent says after so many seconds, with the second node's word of what it announces.
-fn sample(start: Instant, seconds: u64, elsewhere: &[&str]) -> Sample {
+/// Builds the sample that an agent would return after `seconds` of constant traffic. The second
+/// node announces `peer_vips`.
+fn synthetic_sample(start: Instant, seconds: u64, peer_vips: &[&str]) -> Sample {
     let traffic = |per_second: u64| {
         json!({
             "flows": 10 * per_second * seconds, "packets_in": 100 * per_second * seconds,
@@ -40,28 +41,28 @@ fn sample(start: Instant, seconds: u64, elsewhere: &[&str]) -> Sample {
             "bytes_out": 90_000 * per_second * seconds,
         })
     };
-    let with = |mut it: Value, traffic: Value| {
+    let with_traffic = |mut object: Value, traffic: Value| {
         let fields = traffic.as_object().cloned().unwrap_or_default();
-        it.as_object_mut().expect("an object").extend(fields);
-        it
+        object.as_object_mut().expect("an object").extend(fields);
+        object
     };
     let service = |name: &str, frontends: &[&str], ready: usize, per_second| {
-        let it = json!({
+        let service = json!({
             "name": name, "frontends": frontends, "node_port": 30080, "algorithm": "maglev",
             "slots": 65537, "backends": ready, "external_policy": "Cluster",
             "internal_policy": "Cluster", "session_affinity": null, "health_check": null,
             "source_ranges": [],
         });
-        with(it, traffic(per_second))
+        with_traffic(service, traffic(per_second))
     };
     let backend = |service: &str, number: u32, condition: &str, per_second| {
-        let it = json!({
+        let backend = json!({
             "service": service, "address": format!("10.244.{number}.2:8080"),
             "name": format!("web-7d4b9c6f5-x{number}"), "node": format!("nuc0{number}"),
             "mode": if number == 1 { "local" } else { "nat" }, "weight": 1,
             "condition": condition, "health": null, "id": number.to_string(),
         });
-        with(it, traffic(per_second))
+        with_traffic(backend, traffic(per_second))
     };
     let announced = |vip: &str| {
         json!({
@@ -90,7 +91,7 @@ fn sample(start: Instant, seconds: u64, elsewhere: &[&str]) -> Sample {
             "running": true, "settled": true, "lost": [], "received": 1, "sent": 1,
             "rejected": 0, "oversized": 0,
             "members": {
-                "nuc01": member(1, &["192.168.56.11"]), "nuc02": member(2, elsewhere),
+                "nuc01": member(1, &["192.168.56.11"]), "nuc02": member(2, peer_vips),
             },
         },
         "announced": [announced("192.168.56.11")],
@@ -118,39 +119,45 @@ fn sample(start: Instant, seconds: u64, elsewhere: &[&str]) -> Sample {
     ]);
     let at = start + Duration::from_secs(seconds);
     Sample {
-        status: timed(at, status),
-        verdicts: timed(at, verdicts),
-        services: timed(at, services),
-        backends: timed(at, backends),
+        status: timestamped_from_json(at, status),
+        verdicts: timestamped_from_json(at, verdicts),
+        services: timestamped_from_json(at, services),
+        backends: timestamped_from_json(at, backends),
     }
 }
 
-fn timed<T: serde::de::DeserializeOwned>(at: Instant, is: Value) -> Timed<T> {
-    let is = serde_json::from_value(is).expect("as the agent says it");
-    Timed { at, is }
+fn timestamped_from_json<T: serde::de::DeserializeOwned>(
+    at: Instant,
+    json: Value,
+) -> Timestamped<T> {
+    let value = serde_json::from_value(json).expect("JSON in the agent's reply format");
+    Timestamped {
+        received_at: at,
+        value,
+    }
 }
 
-impl Scene {
+impl TestUi {
     fn new(view: View) -> Self {
         let start = Instant::now();
-        let first = Picture::new(sample(start, 1, &["192.168.56.9"]), None);
+        let first = Dashboard::new(synthetic_sample(start, 1, &["192.168.56.9"]), None);
         let app = App::new(view, first, INTERVAL);
         Self { start, app }
     }
 
-    /// The same a second later.
-    fn measured(view: View) -> Self {
-        let mut scene = Self::new(view);
-        scene.hear(2, &["192.168.56.9"]);
-        scene
+    /// Creates a UI that has received two samples one second apart, so that it shows rates.
+    fn with_rates(view: View) -> Self {
+        let mut ui = Self::new(view);
+        ui.receive_sample(2, &["192.168.56.9"]);
+        ui
     }
 
-    fn hear(&mut self, seconds: u64, elsewhere: &[&str]) {
-        let sample = sample(self.start, seconds, elsewhere);
-        self.app.hear(News::Sample(Box::new(sample)));
+    fn receive_sample(&mut self, seconds: u64, peer_vips: &[&str]) {
+        let sample = synthetic_sample(self.start, seconds, peer_vips);
+        self.app.apply_update(PollUpdate::Sample(Box::new(sample)));
     }
 
-    fn press(&mut self, keys: &str) -> Next {
+    fn press_keys(&mut self, keys: &str) -> KeyOutcome {
         let code = |name| match name {
             "Tab" => KeyCode::Tab,
             "Enter" => KeyCode::Enter,
@@ -159,193 +166,192 @@ impl Scene {
             "Home" => KeyCode::Home,
             letter => KeyCode::Char(letter.chars().next().expect("a key")),
         };
-        let mut next = Next::Go;
+        let mut outcome = KeyOutcome::Continue;
         for name in keys.split(' ') {
-            next = self
+            outcome = self
                 .app
-                .press(KeyEvent::new(code(name), KeyModifiers::NONE));
+                .handle_key(KeyEvent::new(code(name), KeyModifiers::NONE));
         }
-        next
+        outcome
     }
 
-    fn selected(&self) -> &str {
-        let row = self.app.sheet.rows.get(self.app.cursor);
-        row.map_or("", |it| &it.key)
+    fn selected_key(&self) -> &str {
+        let row = self.app.table.rows.get(self.app.cursor);
+        row.map_or("", |row| &row.key)
     }
 
-    fn screen(&mut self, width: u16, height: u16, seconds: u64) -> String {
+    fn render(&mut self, width: u16, height: u16, seconds: u64) -> String {
         let mut terminal = Terminal::new(TestBackend::new(width, height)).expect("a terminal");
         let now = self.start + Duration::from_secs(seconds);
-        let palette = Palette { colours: true };
-        let screen = terminal.draw(|frame| draw(frame, &mut self.app, palette, now));
+        let palette = Palette { use_colours: true };
+        let screen = terminal.draw(|frame| draw_screen(frame, &mut self.app, palette, now));
         screen.expect("drawn");
         let lines = terminal.backend().to_string();
-        let lines = lines.lines().map(|it| it.trim_matches('"').trim_end());
+        let lines = lines.lines().map(|line| line.trim_matches('"').trim_end());
         lines.collect::<Vec<_>>().join("\n")
     }
 }
 
 #[test]
 fn services_are_shown_with_rates_and_owners() {
-    let mut scene = Scene::new(View::Services);
-    insta::assert_snapshot!("services-first", scene.screen(80, 16, 1));
-    scene.hear(2, &["192.168.56.9"]);
-    insta::assert_snapshot!("services-80", scene.screen(80, 16, 2));
-    insta::assert_snapshot!("services-140", scene.screen(140, 16, 2));
-    insta::assert_snapshot!("services-40", scene.screen(40, 16, 2));
-    // However little room there is, it is no reason to end.
+    let mut ui = TestUi::new(View::Services);
+    insta::assert_snapshot!("services-first", ui.render(80, 16, 1));
+    ui.receive_sample(2, &["192.168.56.9"]);
+    insta::assert_snapshot!("services-80", ui.render(80, 16, 2));
+    insta::assert_snapshot!("services-140", ui.render(140, 16, 2));
+    insta::assert_snapshot!("services-40", ui.render(40, 16, 2));
+    // Rendering must not panic at any terminal size.
     for (width, height) in [(1, 1), (10, 3), (80, 6), (300, 100)] {
-        scene.screen(width, height, 2);
+        ui.render(width, height, 2);
     }
 }
 
 #[test]
-fn a_service_is_entered_and_left() {
-    let mut scene = Scene::measured(View::Services);
-    assert_eq!(scene.selected(), "default/web:80 192.168.56.11:80/tcp");
-    scene.press("Enter");
-    insta::assert_snapshot!("backends", scene.screen(120, 16, 2));
-    assert_eq!(scene.press("Esc"), Next::Go);
-    assert_eq!(scene.app.view, View::Services);
-    scene.press("j Enter");
-    assert!(scene.app.sheet.rows.is_empty(), "default/mail:25 has none");
-    assert_eq!(scene.press("Esc"), Next::Go);
-    assert_eq!(scene.selected(), "default/mail:25 192.168.56.9:25/tcp");
-    assert_eq!(scene.press("Esc"), Next::Quit);
+fn enter_opens_the_backends_of_a_service_and_esc_returns() {
+    let mut ui = TestUi::with_rates(View::Services);
+    assert_eq!(ui.selected_key(), "default/web:80 192.168.56.11:80/tcp");
+    ui.press_keys("Enter");
+    insta::assert_snapshot!("backends", ui.render(120, 16, 2));
+    assert_eq!(ui.press_keys("Esc"), KeyOutcome::Continue);
+    assert_eq!(ui.app.view, View::Services);
+    ui.press_keys("j Enter");
+    assert!(ui.app.table.rows.is_empty(), "default/mail:25 has none");
+    assert_eq!(ui.press_keys("Esc"), KeyOutcome::Continue);
+    assert_eq!(ui.selected_key(), "default/mail:25 192.168.56.9:25/tcp");
+    assert_eq!(ui.press_keys("Esc"), KeyOutcome::Quit);
 }
 
 #[test]
-fn owners_tell_of_a_move() {
-    let mut scene = Scene::measured(View::Owners);
-    assert_eq!(scene.app.address(), "192.168.56.9".parse().ok());
-    scene.hear(10, &[]);
-    let owner = json!({
+fn owners_view_shows_when_a_vip_loses_its_owner() {
+    let mut ui = TestUi::with_rates(View::Owners);
+    assert_eq!(ui.app.selected_vip(), "192.168.56.9".parse().ok());
+    ui.receive_sample(10, &[]);
+    let report = json!({
         "ip": "192.168.56.9", "together": ["192.168.56.9"], "services": ["default/mail:25"],
         "owner": null, "nobody": null, "order": [],
     });
-    let owner: Owner = serde_json::from_value(owner).expect("an owner");
-    scene.app.hear(News::Owner(owner));
-    scene.hear(13, &[]);
-    insta::assert_snapshot!("owners", scene.screen(80, 12, 13));
+    let report: ElectionReport = serde_json::from_value(report).expect("an owner");
+    ui.app.apply_update(PollUpdate::Election(report));
+    ui.receive_sample(13, &[]);
+    insta::assert_snapshot!("owners", ui.render(80, 12, 13));
 }
 
 #[test]
-fn verdicts_say_what_to_do() {
-    let mut scene = Scene::measured(View::Verdicts);
-    scene.press("End");
-    insta::assert_snapshot!("verdicts", scene.screen(80, 12, 2));
+fn verdicts_view_describes_the_selected_verdict() {
+    let mut ui = TestUi::with_rates(View::Verdicts);
+    ui.press_keys("End");
+    insta::assert_snapshot!("verdicts", ui.render(80, 12, 2));
 }
 
 #[test]
-fn keys_are_explained() {
-    let mut scene = Scene::measured(View::Services);
-    scene.press("?");
-    insta::assert_snapshot!("help", scene.screen(80, 24, 2));
-    assert_eq!(scene.press("q"), Next::Go);
-    assert!(!scene.app.help);
-    assert_eq!(scene.press("q"), Next::Quit);
+fn question_mark_opens_the_help_and_the_next_key_closes_it() {
+    let mut ui = TestUi::with_rates(View::Services);
+    ui.press_keys("?");
+    insta::assert_snapshot!("help", ui.render(80, 24, 2));
+    assert_eq!(ui.press_keys("q"), KeyOutcome::Continue);
+    assert!(!ui.app.show_help);
+    assert_eq!(ui.press_keys("q"), KeyOutcome::Quit);
 }
 
 #[test]
-fn rows_keep_their_selection_and_are_sorted_and_filtered() {
-    let mut scene = Scene::measured(View::Services);
-    let names = |scene: &Scene| {
-        let keys = scene.app.sheet.rows.iter().map(|it| it.key.clone());
-        keys.map(|it| it.split(' ').next().map(str::to_owned).unwrap_or_default())
+fn selected_row_is_preserved_across_sorting_and_filtering() {
+    let mut ui = TestUi::with_rates(View::Services);
+    let names = |ui: &TestUi| {
+        let keys = ui.app.table.rows.iter().map(|row| row.key.clone());
+        keys.map(|key| key.split(' ').next().map(str::to_owned).unwrap_or_default())
             .collect::<Vec<_>>()
     };
     assert_eq!(
-        names(&scene),
+        names(&ui),
         ["default/web:80", "default/mail:25", "default/idle:80"]
     );
-    scene.press("j");
-    let chosen = scene.selected().to_owned();
-    scene.press("r");
+    ui.press_keys("j");
+    let selected = ui.selected_key().to_owned();
+    ui.press_keys("r");
     assert_eq!(
-        names(&scene),
+        names(&ui),
         ["default/idle:80", "default/mail:25", "default/web:80"]
     );
-    assert_eq!(scene.selected(), chosen);
-    // PPS-OUT, BPS-IN and BPS-OUT, and then the names.
-    scene.press("s s s s");
+    assert_eq!(ui.selected_key(), selected);
+    // Cycle the sort column through PPS-OUT, BPS-IN and BPS-OUT to the service name.
+    ui.press_keys("s s s s");
     assert_eq!(
-        names(&scene),
+        names(&ui),
         ["default/idle:80", "default/mail:25", "default/web:80"]
     );
-    scene.press("/ W E B");
-    assert_eq!(names(&scene), ["default/web:80"]);
-    scene.press("q Enter");
-    assert!(
-        scene.app.sheet.rows.is_empty(),
-        "q was typed into the filter"
-    );
-    assert!(scene.screen(80, 10, 2).contains("/WEBq"));
-    assert_eq!(scene.press("Esc"), Next::Go);
-    assert_eq!(names(&scene).len(), 3);
-    assert_eq!(scene.selected(), chosen);
-    scene.press("Tab Tab Tab Tab");
-    assert_eq!(scene.selected(), chosen);
+    ui.press_keys("/ W E B");
+    assert_eq!(names(&ui), ["default/web:80"]);
+    ui.press_keys("q Enter");
+    assert!(ui.app.table.rows.is_empty(), "q was typed into the filter");
+    assert!(ui.render(80, 10, 2).contains("/WEBq"));
+    assert_eq!(ui.press_keys("Esc"), KeyOutcome::Continue);
+    assert_eq!(names(&ui).len(), 3);
+    assert_eq!(ui.selected_key(), selected);
+    ui.press_keys("Tab Tab Tab Tab");
+    assert_eq!(ui.selected_key(), selected);
     let key = KeyEvent::new(KeyCode::Char('c'), KeyModifiers::CONTROL);
-    scene.press("/");
-    assert_eq!(scene.app.press(key), Next::Quit);
+    ui.press_keys("/");
+    assert_eq!(ui.app.handle_key(key), KeyOutcome::Quit);
 }
 
 #[test]
-fn a_pause_holds_what_is_shown() {
-    let mut scene = Scene::new(View::Services);
-    scene.press("p");
-    scene.hear(2, &[]);
-    let held = scene.screen(80, 16, 2);
+fn pause_freezes_the_display_until_resumed() {
+    let mut ui = TestUi::new(View::Services);
+    ui.press_keys("p");
+    ui.receive_sample(2, &[]);
+    let paused = ui.render(80, 16, 2);
     assert!(
-        held.contains("PAUSED") && held.contains("in - pps"),
-        "{held}"
+        paused.contains("PAUSED") && paused.contains("in - pps"),
+        "{paused}"
     );
-    scene.press("p");
-    let now = scene.screen(80, 16, 2);
+    ui.press_keys("p");
+    let resumed = ui.render(80, 16, 2);
     assert!(
-        !now.contains("PAUSED") && now.contains("in 4.1k pps"),
-        "{now}"
+        !resumed.contains("PAUSED") && resumed.contains("in 4.1k pps"),
+        "{resumed}"
     );
 }
 
 #[test]
-fn an_agent_that_is_silent_is_told_of_until_it_answers() {
-    let mut scene = Scene::measured(View::Services);
-    assert_eq!(scene.app.silence(scene.start + 5 * INTERVAL), None);
-    scene
-        .app
-        .hear(News::Silence("no naru agent answers".to_owned()));
-    let screen = scene.screen(80, 16, 9);
-    let told = "NO ANSWER, data of 7s ago: no naru agent answers";
-    assert!(screen.contains(told), "{screen}");
-    scene.hear(10, &[]);
-    assert!(!scene.screen(80, 16, 10).contains("NO ANSWER"));
-    // One that says nothing at all is as silent.
-    assert!(scene.screen(80, 16, 20).contains("data of 10s ago"));
+fn stale_data_warning_is_shown_until_the_agent_replies_again() {
+    let mut ui = TestUi::with_rates(View::Services);
+    assert_eq!(ui.app.stale_data_warning(ui.start + 5 * INTERVAL), None);
+    ui.app
+        .apply_update(PollUpdate::Failed("no naru agent answers".to_owned()));
+    let screen = ui.render(80, 16, 9);
+    let warning = "NO ANSWER, data of 7s ago: no naru agent answers";
+    assert!(screen.contains(warning), "{screen}");
+    ui.receive_sample(10, &[]);
+    assert!(!ui.render(80, 16, 10).contains("NO ANSWER"));
+    // The warning also appears if samples stop arriving without an error.
+    assert!(ui.render(80, 16, 20).contains("data of 10s ago"));
 }
 
 #[test]
-fn counters_that_begin_anew_have_no_rate() {
+fn counters_that_were_reset_have_no_rate() {
     let start = Instant::now();
-    let before = Picture::new(sample(start, 100, &[]), None);
-    let mut after = sample(start, 2, &[]);
-    after.status.at = start + Duration::from_secs(101);
+    let before = Dashboard::new(synthetic_sample(start, 100, &[]), None);
+    let mut after = synthetic_sample(start, 2, &[]);
+    after.status.received_at = start + Duration::from_secs(101);
     for at in [
-        &mut after.verdicts.at,
-        &mut after.services.at,
-        &mut after.backends.at,
+        &mut after.verdicts.received_at,
+        &mut after.services.received_at,
+        &mut after.backends.received_at,
     ] {
         *at = start + Duration::from_secs(101);
     }
-    let now = Picture::new(after, Some(&before));
-    // The first one had counted nothing.
-    assert!(now.services[1..].iter().all(Option::is_none));
-    assert!(now.verdicts.iter().all(Option::is_none));
-    assert_eq!(now.total.map(|it| it.packets_in), Some(0.0));
-    let owners: BTreeMap<_, _> = now
+    let dashboard = Dashboard::new(after, Some(&before));
+    // Skip the first service, whose counters were zero before the reset too.
+    assert!(dashboard.service_rates[1..].iter().all(Option::is_none));
+    assert!(dashboard.verdict_rates.iter().all(Option::is_none));
+    assert_eq!(
+        dashboard.total_rates.map(|rates| rates.packets_in),
+        Some(0.0)
+    );
+    let owners: BTreeMap<_, _> = dashboard
         .owners
         .iter()
-        .map(|(ip, it)| (ip.to_string(), it.seen))
+        .map(|(ip, ownership)| (ip.to_string(), ownership.change_observed))
         .collect();
     assert_eq!(
         owners,

@@ -1,170 +1,187 @@
-//! A table of any view: sorted, filtered, and fitted into a terminal.
+//! The table model of `naru top`: sorting, filtering, and fitting the columns to the terminal
+//! width.
 
 use std::{cmp::Ordering, fmt, net::IpAddr};
 
-use crate::observe::dashboard::format::{short, span};
+use crate::observe::dashboard::format::{format_duration, format_si};
 
-/// Narrower than so no text is cut while there are columns to leave out instead.
-const COMFORT: usize = 19;
-/// Narrower than so no text is ever cut.
-const NARROWEST: usize = 8;
+/// Width to which text columns may be truncated before optional columns are hidden instead.
+const PREFERRED_MIN_TEXT_WIDTH: usize = 19;
+/// Minimum width to which a text column is truncated.
+const MIN_TEXT_WIDTH: usize = 8;
 
-/// A column of a view.
+/// The definition of a table column.
 pub(super) struct Column {
-    /// What stands on top.
+    /// The column's heading.
     pub(super) name: &'static str,
-    /// Whether it holds numbers, flush right.
-    pub(super) number: bool,
-    /// Where not all have room the highest is left out first; 0 always stays.
-    pub(super) rank: u8,
+    /// Whether the column holds numbers, which are right-aligned.
+    pub(super) is_numeric: bool,
+    /// Determines which columns are hidden on a narrow terminal: the highest rank first. Rank 0 is
+    /// never hidden.
+    pub(super) hide_rank: u8,
 }
 
 impl Column {
-    /// A column of text.
-    pub(super) const fn text(name: &'static str, rank: u8) -> Self {
-        let number = false;
-        Self { name, number, rank }
+    /// Creates a left-aligned text column.
+    pub(super) const fn text(name: &'static str, hide_rank: u8) -> Self {
+        let is_numeric = false;
+        Self {
+            name,
+            is_numeric,
+            hide_rank,
+        }
     }
 
-    /// A column of numbers.
-    pub(super) const fn number(name: &'static str, rank: u8) -> Self {
-        let number = true;
-        Self { name, number, rank }
+    /// Creates a right-aligned numeric column.
+    pub(super) const fn numeric(name: &'static str, hide_rank: u8) -> Self {
+        let is_numeric = true;
+        Self {
+            name,
+            is_numeric,
+            hide_rank,
+        }
     }
 }
 
-/// What stands in a place of a table.
+/// The value of a table cell, which determines how it is formatted and sorted.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Cell {
-    /// Words.
+    /// Plain text, sorted alphabetically.
     Text(String),
-    /// An address, sorted as a number.
+    /// An IP address, sorted numerically.
     Ip(IpAddr),
-    /// A number as it is.
+    /// An integer, printed in full.
     Count(u64),
-    /// So many in a second; none where that is not known.
+    /// A rate per second. `None` if it is unknown.
     Rate(Option<f64>),
-    /// Of 1; none where there is nothing to share.
+    /// A fraction from 0 to 1, printed as a percentage. `None` if the total is zero or unknown.
     Share(Option<f64>),
-    /// So many of so many.
-    Of(usize, usize),
-    /// For so many seconds, or at least so many.
-    For {
-        /// How many.
+    /// A count and a total, printed as `2/3`.
+    CountOfTotal(usize, usize),
+    /// An elapsed time, either exact or a lower bound.
+    Elapsed {
+        /// The elapsed time in seconds.
         seconds: u64,
-        /// Whether it may be more.
-        more: bool,
+        /// Whether the real time may be longer, which is printed as a leading `>`.
+        is_lower_bound: bool,
     },
 }
 
-/// How a row is, which its colour tells beside its words.
+/// The severity of a row, which selects its colour.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Mood {
-    /// As it should be.
+pub(super) enum Severity {
+    /// Normal operation.
     #[default]
-    Well,
-    /// Worth a look.
-    Odd,
-    /// Traffic suffers.
-    Bad,
+    Normal,
+    /// An unusual state that deserves attention.
+    Warning,
+    /// A failure that affects traffic.
+    Critical,
 }
 
-/// A row of a view.
+/// One row of a view's table.
 pub(super) struct Row {
-    /// What tells it from all others, in the next answer too.
+    /// A unique key that identifies the row across samples.
     pub(super) key: String,
-    /// One for each column.
+    /// The row's values, one for each column.
     pub(super) cells: Vec<Cell>,
-    /// How it is.
-    pub(super) mood: Mood,
-    /// More of it, where it is selected.
+    /// The row's severity, which selects its colour.
+    pub(super) severity: Severity,
+    /// Additional text, shown below the table while the row is selected.
     pub(super) detail: String,
 }
 
-/// A view's table.
-pub(super) struct Sheet {
-    /// The columns.
+/// The columns and rows of one view of `naru top`.
+pub(super) struct ViewTable {
+    /// The column definitions, from left to right.
     pub(super) columns: &'static [Column],
-    /// The rows.
+    /// The rows, from top to bottom.
     pub(super) rows: Vec<Row>,
 }
 
-impl Sheet {
-    /// Leaves the rows that have the text in one of their words, in whatever case.
+impl ViewTable {
+    /// Keeps only the rows in which a text or IP cell contains `text`, ignoring case.
     pub(super) fn filter(&mut self, text: &str) {
         let text = text.to_lowercase();
-        let has = |cell: &Cell| match cell {
-            Cell::Text(it) => it.to_lowercase().contains(&text),
-            Cell::Ip(it) => it.to_string().contains(&text),
+        let matches = |cell: &Cell| match cell {
+            Cell::Text(value) => value.to_lowercase().contains(&text),
+            Cell::Ip(value) => value.to_string().contains(&text),
             _ => false,
         };
-        self.rows.retain(|row| row.cells.iter().any(has));
+        self.rows.retain(|row| row.cells.iter().any(matches));
     }
 
-    /// Sorts by a column; equals stay in the order of the first ones.
+    /// Sorts the rows by a column. The sort is stable, so equal rows keep their order.
     pub(super) fn sort(&mut self, column: usize, descending: bool) {
-        let by = |a: &Row, b: &Row| match (a.cells.get(column), b.cells.get(column)) {
-            (Some(a), Some(b)) if descending => b.order(a),
-            (Some(a), Some(b)) => a.order(b),
+        let compare = |a: &Row, b: &Row| match (a.cells.get(column), b.cells.get(column)) {
+            (Some(a), Some(b)) if descending => b.compare(a),
+            (Some(a), Some(b)) => a.compare(b),
             _ => Ordering::Equal,
         };
-        self.rows.sort_by(by);
+        self.rows.sort_by(compare);
     }
 
-    /// Which columns have room in so many characters, with one between them, and how wide
-    /// each is then. That which is sorted by has an arrow on top.
-    pub(super) fn fit(&self, width: usize, sorted: usize) -> Vec<(usize, usize)> {
-        let widest = |(index, column): (usize, &Column)| {
+    /// Selects the columns that fit into `width` characters, with one space between them. Returns
+    /// the index and width of each. The heading of `sort_column` needs one more character for its
+    /// arrow.
+    pub(super) fn fit_columns(&self, width: usize, sort_column: usize) -> Vec<(usize, usize)> {
+        let natural_width = |(index, column): (usize, &Column)| {
             let cells = self.rows.iter().filter_map(|row| row.cells.get(index));
             let widths = cells.map(|cell| cell.to_string().chars().count());
-            let head = column.name.len() + usize::from(index == sorted);
-            (index, widths.max().unwrap_or(0).max(head))
+            let heading_width = column.name.len() + usize::from(index == sort_column);
+            (index, widths.max().unwrap_or(0).max(heading_width))
         };
-        let mut kept: Vec<(usize, usize)> = self.columns.iter().enumerate().map(widest).collect();
-        let rank = |index: usize| self.columns.get(index).map_or(0, |it| it.rank);
-        let is_text = |index: usize| self.columns.get(index).is_some_and(|it| !it.number);
-        let total = |kept: &[(usize, usize)], most: usize| {
-            let widths = kept.iter().map(|&(index, width)| match is_text(index) {
-                true => width.min(most),
+        let mut visible: Vec<(usize, usize)> =
+            self.columns.iter().enumerate().map(natural_width).collect();
+        let hide_rank = |index: usize| self.columns.get(index).map_or(0, |column| column.hide_rank);
+        let is_text = |index: usize| {
+            self.columns
+                .get(index)
+                .is_some_and(|column| !column.is_numeric)
+        };
+        let total_width = |visible: &[(usize, usize)], max_text_width: usize| {
+            let widths = visible.iter().map(|&(index, width)| match is_text(index) {
+                true => width.min(max_text_width),
                 false => width,
             });
-            widths.sum::<usize>() + kept.len().saturating_sub(1)
+            widths.sum::<usize>() + visible.len().saturating_sub(1)
         };
-        while total(&kept, COMFORT) > width
-            && let Some(place) = (0..kept.len()).max_by_key(|&place| rank(kept[place].0))
-            && rank(kept[place].0) > 0
+        while total_width(&visible, PREFERRED_MIN_TEXT_WIDTH) > width
+            && let Some(position) =
+                (0..visible.len()).max_by_key(|&position| hide_rank(visible[position].0))
+            && hide_rank(visible[position].0) > 0
         {
-            kept.remove(place);
+            visible.remove(position);
         }
-        while total(&kept, usize::MAX) > width {
-            let texts = kept.iter_mut().filter(|(index, _)| is_text(*index));
+        while total_width(&visible, usize::MAX) > width {
+            let texts = visible.iter_mut().filter(|(index, _)| is_text(*index));
             match texts.max_by_key(|(_, width)| *width) {
-                Some((_, widest)) if *widest > NARROWEST => *widest -= 1,
+                Some((_, widest)) if *widest > MIN_TEXT_WIDTH => *widest -= 1,
                 _ => break,
             }
         }
-        kept
+        visible
     }
 }
 
 impl Cell {
-    fn order(&self, other: &Self) -> Ordering {
+    fn compare(&self, other: &Self) -> Ordering {
         match (self, other) {
             (Self::Text(a), Self::Text(b)) => a.cmp(b),
             (Self::Ip(a), Self::Ip(b)) => a.cmp(b),
             (Self::Count(a), Self::Count(b)) => a.cmp(b),
-            (a, b) => a.number().total_cmp(&b.number()),
+            (a, b) => a.sort_value().total_cmp(&b.sort_value()),
         }
     }
 
-    /// What is not known comes before everything.
-    fn number(&self) -> f64 {
+    /// Returns the cell's numeric sort key. Unknown values and text sort before all numbers.
+    fn sort_value(&self) -> f64 {
         match self {
             Self::Text(_) | Self::Ip(_) | Self::Rate(None) | Self::Share(None) => -1.0,
-            Self::Count(it) => *it as f64,
-            Self::Rate(Some(it)) | Self::Share(Some(it)) => *it,
-            Self::Of(some, _) => *some as f64,
-            Self::For { seconds, .. } => *seconds as f64,
+            Self::Count(value) => *value as f64,
+            Self::Rate(Some(value)) | Self::Share(Some(value)) => *value,
+            Self::CountOfTotal(count, _) => *count as f64,
+            Self::Elapsed { seconds, .. } => *seconds as f64,
         }
     }
 }
@@ -172,24 +189,27 @@ impl Cell {
 impl fmt::Display for Cell {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Text(it) => f.write_str(it),
-            Self::Ip(it) => it.fmt(f),
-            Self::Count(it) => it.fmt(f),
-            Self::Rate(Some(it)) => f.write_str(&short(*it)),
-            Self::Share(Some(it)) => write!(f, "{:.0}%", 100.0 * it),
+            Self::Text(value) => f.write_str(value),
+            Self::Ip(value) => value.fmt(f),
+            Self::Count(value) => value.fmt(f),
+            Self::Rate(Some(value)) => f.write_str(&format_si(*value)),
+            Self::Share(Some(value)) => write!(f, "{:.0}%", 100.0 * value),
             Self::Rate(None) | Self::Share(None) => f.write_str("-"),
-            Self::Of(some, all) => write!(f, "{some}/{all}"),
-            Self::For { seconds, more } => {
-                let more = if *more { ">" } else { "" };
-                write!(f, "{more}{}", span(*seconds))
+            Self::CountOfTotal(count, total) => write!(f, "{count}/{total}"),
+            Self::Elapsed {
+                seconds,
+                is_lower_bound,
+            } => {
+                let prefix = if *is_lower_bound { ">" } else { "" };
+                write!(f, "{prefix}{}", format_duration(*seconds))
             }
         }
     }
 }
 
-/// A text in so many characters. What is left out is in its middle: names of a kind differ
-/// at their ends.
-pub(super) fn cut(text: &str, width: usize) -> String {
+/// Truncates text to `width` characters with an ellipsis in the middle, because similar names
+/// usually differ at the end.
+pub(super) fn truncate_middle(text: &str, width: usize) -> String {
     let length = text.chars().count();
     if length <= width || width == 0 {
         return text.chars().take(width).collect();
@@ -207,11 +227,11 @@ mod tests {
     static COLUMNS: [Column; 4] = [
         Column::text("NAME", 0),
         Column::text("MODE", 2),
-        Column::number("PPS", 0),
-        Column::number("BPS", 1),
+        Column::numeric("PPS", 0),
+        Column::numeric("BPS", 1),
     ];
 
-    fn sheet() -> Sheet {
+    fn sample_table() -> ViewTable {
         let row = |name: &str, rate| Row {
             key: name.to_owned(),
             cells: vec![
@@ -220,10 +240,10 @@ mod tests {
                 Cell::Rate(rate),
                 Cell::Rate(rate),
             ],
-            mood: Mood::Well,
+            severity: Severity::Normal,
             detail: String::new(),
         };
-        Sheet {
+        ViewTable {
             columns: &COLUMNS,
             rows: vec![
                 row("default/a-service-with-a-name", Some(5.0)),
@@ -234,43 +254,43 @@ mod tests {
         }
     }
 
-    fn ends(sheet: &Sheet) -> String {
-        let ends = sheet.rows.iter().filter_map(|it| it.key.chars().last());
-        ends.collect()
+    fn last_chars_of_keys(table: &ViewTable) -> String {
+        let last_chars = table.rows.iter().filter_map(|row| row.key.chars().last());
+        last_chars.collect()
     }
 
     #[test]
-    fn rows_are_sorted_by_number_and_equals_stay() {
-        let mut sheet = sheet();
-        sheet.sort(2, true);
-        assert_eq!(ends(&sheet), "cedb");
-        sheet.sort(2, false);
-        assert_eq!(ends(&sheet), "bedc");
+    fn sorting_by_a_numeric_column_is_stable() {
+        let mut table = sample_table();
+        table.sort(2, true);
+        assert_eq!(last_chars_of_keys(&table), "cedb");
+        table.sort(2, false);
+        assert_eq!(last_chars_of_keys(&table), "bedc");
     }
 
     #[test]
-    fn rows_are_filtered_in_whatever_case() {
-        let mut sheet = sheet();
-        sheet.filter("DEFAULT/D");
-        assert_eq!(ends(&sheet), "d");
+    fn filter_is_case_insensitive() {
+        let mut table = sample_table();
+        table.filter("DEFAULT/D");
+        assert_eq!(last_chars_of_keys(&table), "d");
     }
 
     #[test]
-    fn columns_are_left_out_before_names_are_cut() {
-        let sheet = sheet();
-        // 29 + 5 + 4 + 4 and what is between them.
-        assert_eq!(sheet.fit(60, 2), [(0, 29), (1, 5), (2, 4), (3, 4)]);
-        assert_eq!(sheet.fit(40, 2), [(0, 24), (1, 5), (2, 4), (3, 4)]);
-        assert_eq!(sheet.fit(33, 2), [(0, 23), (2, 4), (3, 4)]);
-        assert_eq!(sheet.fit(26, 2), [(0, 21), (2, 4)]);
-        assert_eq!(sheet.fit(5, 2), [(0, 8), (2, 4)]);
+    fn optional_columns_are_hidden_before_names_are_truncated_below_the_preferred_width() {
+        let table = sample_table();
+        // The natural widths are 29, 5, 4 and 4, plus the spaces between the columns.
+        assert_eq!(table.fit_columns(60, 2), [(0, 29), (1, 5), (2, 4), (3, 4)]);
+        assert_eq!(table.fit_columns(40, 2), [(0, 24), (1, 5), (2, 4), (3, 4)]);
+        assert_eq!(table.fit_columns(33, 2), [(0, 23), (2, 4), (3, 4)]);
+        assert_eq!(table.fit_columns(26, 2), [(0, 21), (2, 4)]);
+        assert_eq!(table.fit_columns(5, 2), [(0, 8), (2, 4)]);
     }
 
     #[test]
-    fn texts_are_cut_in_their_middle() {
-        assert_eq!(cut("default/web-0", 13), "default/web-0");
-        assert_eq!(cut("default/web-0", 8), "defa…b-0");
-        assert_eq!(cut("default/web-0", 1), "…");
-        assert_eq!(cut("default/web-0", 0), "");
+    fn long_text_is_truncated_in_the_middle() {
+        assert_eq!(truncate_middle("default/web-0", 13), "default/web-0");
+        assert_eq!(truncate_middle("default/web-0", 8), "defa…b-0");
+        assert_eq!(truncate_middle("default/web-0", 1), "…");
+        assert_eq!(truncate_middle("default/web-0", 0), "");
     }
 }

@@ -1,4 +1,4 @@
-//! The views, each a table of what the picture holds.
+//! The views of `naru top`. Each builds a table from the dashboard data.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -9,77 +9,79 @@ use clap::ValueEnum;
 use lb_common::verdict::Fate;
 use lb_source::flags::Vip;
 
-use super::view_table::{Cell, Column, Mood, Row, Sheet};
+use super::view_table::{Cell, Column, Row, Severity, ViewTable};
 use crate::{
     cli::{election_report, show},
-    control::{Backend, Owner, Service},
-    observe::dashboard::{Held, Picture, Rates, addresses, key, verdict},
+    control::{Backend, ElectionReport, Service},
+    observe::dashboard::{
+        Dashboard, Rates, VipOwnership, service_key, service_vips, verdict_by_name,
+    },
 };
 
-/// What is looked at.
+/// A view of `naru top`, shown as one tab.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum View {
     /// Services, with the owner of each address
     Services,
     /// Backends, with their share of the new flows
     Backends,
-    /// Which node announces each virtual IP
+    /// Virtual IPs, with the node that announces each
     Owners,
-    /// Packets by verdict
+    /// Packet counters for each verdict
     Verdicts,
 }
 
-static SERVICES: [Column; 10] = [
+static SERVICE_COLUMNS: [Column; 10] = [
     Column::text("SERVICE", 0),
     Column::text("FRONTENDS", 1),
     Column::text("OWNER", 2),
     Column::text("ALGORITHM", 5),
-    Column::number("READY", 0),
-    Column::number("FLOWS/S", 0),
-    Column::number("PPS-IN", 0),
-    Column::number("PPS-OUT", 0),
-    Column::number("BPS-IN", 4),
-    Column::number("BPS-OUT", 3),
+    Column::numeric("READY", 0),
+    Column::numeric("FLOWS/S", 0),
+    Column::numeric("PPS-IN", 0),
+    Column::numeric("PPS-OUT", 0),
+    Column::numeric("BPS-IN", 4),
+    Column::numeric("BPS-OUT", 3),
 ];
-static BACKENDS: [Column; 13] = [
+static BACKEND_COLUMNS: [Column; 13] = [
     Column::text("SERVICE", 1),
     Column::text("BACKEND", 0),
     Column::text("ADDRESS", 4),
     Column::text("NODE", 2),
     Column::text("MODE", 7),
     Column::text("STATE", 0),
-    Column::number("WEIGHT", 6),
-    Column::number("SHARE", 0),
-    Column::number("FLOWS/S", 0),
-    Column::number("PPS-IN", 0),
-    Column::number("PPS-OUT", 3),
-    Column::number("BPS-IN", 8),
-    Column::number("BPS-OUT", 5),
+    Column::numeric("WEIGHT", 6),
+    Column::numeric("SHARE", 0),
+    Column::numeric("FLOWS/S", 0),
+    Column::numeric("PPS-IN", 0),
+    Column::numeric("PPS-OUT", 3),
+    Column::numeric("BPS-IN", 8),
+    Column::numeric("BPS-OUT", 5),
 ];
-static OWNERS: [Column; 6] = [
+static OWNER_COLUMNS: [Column; 6] = [
     Column::text("VIP", 0),
     Column::text("OWNER", 0),
     Column::text("HERE", 1),
     Column::text("SERVICES", 2),
-    Column::number("FOR", 0),
-    Column::number("CONFLICTS", 3),
+    Column::numeric("FOR", 0),
+    Column::numeric("CONFLICTS", 3),
 ];
-static VERDICTS: [Column; 6] = [
+static VERDICT_COLUMNS: [Column; 6] = [
     Column::text("VERDICT", 0),
     Column::text("FATE", 0),
     Column::text("HOOK", 1),
-    Column::number("PACKETS", 2),
-    Column::number("PPS", 0),
-    Column::number("BPS", 3),
+    Column::numeric("PACKETS", 2),
+    Column::numeric("PPS", 0),
+    Column::numeric("BPS", 3),
 ];
 
 impl View {
-    /// All, as the keys 1 to 4 have them.
+    /// All views, in the order of the keys 1 to 4.
     pub(super) const ALL: [Self; 4] =
         [Self::Services, Self::Backends, Self::Owners, Self::Verdicts];
 
-    /// What the tab says.
-    pub(super) const fn name(self) -> &'static str {
+    /// Returns the title of the view's tab.
+    pub(super) const fn title(self) -> &'static str {
         match self {
             Self::Services => "Services",
             Self::Backends => "Backends",
@@ -88,230 +90,281 @@ impl View {
         }
     }
 
-    /// Its columns.
+    /// Returns the view's column definitions.
     pub(super) fn columns(self) -> &'static [Column] {
         match self {
-            Self::Services => &SERVICES,
-            Self::Backends => &BACKENDS,
-            Self::Owners => &OWNERS,
-            Self::Verdicts => &VERDICTS,
+            Self::Services => &SERVICE_COLUMNS,
+            Self::Backends => &BACKEND_COLUMNS,
+            Self::Owners => &OWNER_COLUMNS,
+            Self::Verdicts => &VERDICT_COLUMNS,
         }
     }
 
-    /// The column that it is sorted by at first: what is busiest, or else what it is about.
-    pub(super) fn main_column(self) -> usize {
+    /// Returns the index of the initial sort column: the packet rate for services and verdicts,
+    /// otherwise the first column.
+    pub(super) fn default_sort_column(self) -> usize {
         let name = match self {
             Self::Services => "PPS-IN",
             Self::Verdicts => "PPS",
             Self::Backends | Self::Owners => return 0,
         };
-        let place = self.columns().iter().position(|it| it.name == name);
-        place.unwrap_or_default()
+        let index = self.columns().iter().position(|column| column.name == name);
+        index.unwrap_or_default()
     }
 
-    /// Its table, in the order of names: of one service's backends alone, where one is named, and
-    /// with what the agent says of the owner of an address.
-    pub(super) fn sheet(self, of: &Picture, service: Option<&str>, asked: Option<&Owner>) -> Sheet {
+    /// Builds the view's table, ordered by name. `service` restricts the backends view to one
+    /// service. `election` adds details to the row of its VIP in the owners view.
+    pub(super) fn build_table(
+        self,
+        dashboard: &Dashboard,
+        service: Option<&str>,
+        election: Option<&ElectionReport>,
+    ) -> ViewTable {
         let rows = match self {
-            Self::Services => services(of),
-            Self::Backends => backends(of, service),
-            Self::Owners => owners(of, asked),
-            Self::Verdicts => verdicts(of),
+            Self::Services => service_rows(dashboard),
+            Self::Backends => backend_rows(dashboard, service),
+            Self::Owners => owner_rows(dashboard, election),
+            Self::Verdicts => verdict_rows(dashboard),
         };
         let columns = self.columns();
-        Sheet { columns, rows }
+        ViewTable { columns, rows }
     }
 }
 
-fn services(of: &Picture) -> Vec<Row> {
-    let mut known: HashMap<(&str, bool), usize> = HashMap::new();
-    for it in &of.sample.backends.is {
-        let family = (it.service.as_str(), it.address.is_ipv6());
-        *known.entry(family).or_default() += 1;
+fn service_rows(dashboard: &Dashboard) -> Vec<Row> {
+    let mut backend_counts: HashMap<(&str, bool), usize> = HashMap::new();
+    for backend in &dashboard.sample.backends.value {
+        let family = (backend.service.as_str(), backend.address.is_ipv6());
+        *backend_counts.entry(family).or_default() += 1;
     }
-    let row = |(it, rates): (&Service, &Option<Rates>)| {
-        let all = known.get(&(it.name.as_str(), is_v6(it)));
-        // A table may have slots of what is about to go.
-        let all = all.copied().unwrap_or_default().max(it.backends);
-        let mut detail = show::frontends(it);
-        if let Some(why) = &it.without_address {
-            detail = format!("{detail}; no address: {why}");
+    let row = |(service, rates): (&Service, &Option<Rates>)| {
+        let total = backend_counts.get(&(service.name.as_str(), is_ipv6_service(service)));
+        // The slot table may still count backends that are being removed.
+        let total = total
+            .copied()
+            .unwrap_or_default()
+            .max(service.ready_backends);
+        let mut detail = show::format_frontends(service);
+        if let Some(reason) = &service.no_address_reason {
+            detail = format!("{detail}; no address: {reason}");
         }
         Row {
-            key: key(it),
+            key: service_key(service),
             cells: vec![
-                Cell::Text(it.name.clone()),
-                Cell::Text(frontends(it)),
-                Cell::Text(owners_of(it, of)),
-                Cell::Text(it.algorithm.clone()),
-                Cell::Of(it.backends, all),
-                Cell::Rate(rates.map(|it| it.flows)),
-                Cell::Rate(rates.map(|it| it.packets_in)),
-                Cell::Rate(rates.map(|it| it.packets_out)),
-                Cell::Rate(rates.map(|it| it.bits_in)),
-                Cell::Rate(rates.map(|it| it.bits_out)),
+                Cell::Text(service.name.clone()),
+                Cell::Text(format_main_frontend(service)),
+                Cell::Text(format_owners(service, dashboard)),
+                Cell::Text(service.algorithm.clone()),
+                Cell::CountOfTotal(service.ready_backends, total),
+                Cell::Rate(rates.map(|rates| rates.flows)),
+                Cell::Rate(rates.map(|rates| rates.packets_in)),
+                Cell::Rate(rates.map(|rates| rates.packets_out)),
+                Cell::Rate(rates.map(|rates| rates.bits_in)),
+                Cell::Rate(rates.map(|rates| rates.bits_out)),
             ],
-            mood: match it.backends {
-                0 => Mood::Bad,
-                some if some < all => Mood::Odd,
-                _ => Mood::Well,
+            severity: match service.ready_backends {
+                0 => Severity::Critical,
+                ready if ready < total => Severity::Warning,
+                _ => Severity::Normal,
             },
             detail,
         }
     };
-    let all = of.sample.services.is.iter();
-    all.zip(&of.services).map(row).collect()
+    let services = dashboard.sample.services.value.iter();
+    services.zip(&dashboard.service_rates).map(row).collect()
 }
 
-fn is_v6(it: &Service) -> bool {
-    let first = it.frontends.first().or(it.internal.first());
-    let first = first.and_then(|it| it.parse::<Vip>().ok());
+fn is_ipv6_service(service: &Service) -> bool {
+    let first = service
+        .frontends
+        .first()
+        .or(service.internal_frontends.first());
+    let first = first.and_then(|frontend| frontend.parse::<Vip>().ok());
     first.is_some_and(|Vip(frontend)| frontend.addr.is_ipv6())
 }
 
-/// The first one, without what goes without saying, and how many more there are.
-fn frontends(it: &Service) -> String {
-    let Some(first) = it.frontend() else {
+/// Formats a service's main frontend without the default `/tcp`, followed by the number of further
+/// frontends.
+fn format_main_frontend(service: &Service) -> String {
+    let Some(first) = service.main_frontend() else {
         return "-".to_owned();
     };
     let first = first.strip_suffix("/tcp").unwrap_or(first);
-    match it.frontends.len() + it.internal.len() {
+    match service.frontends.len() + service.internal_frontends.len() {
         1 => first.to_owned(),
-        all => format!("{first} +{}", all - 1),
+        count => format!("{first} +{}", count - 1),
     }
 }
 
-fn owners_of(it: &Service, of: &Picture) -> String {
-    let addresses = addresses(it);
-    let owners = addresses.iter().filter_map(|ip| of.owners.get(ip));
-    let mut owners: Vec<&str> = owners.filter_map(|it| it.owner.as_deref()).collect();
+fn format_owners(service: &Service, dashboard: &Dashboard) -> String {
+    let addresses = service_vips(service);
+    let owners = addresses.iter().filter_map(|ip| dashboard.owners.get(ip));
+    let mut owners: Vec<&str> = owners
+        .filter_map(|ownership| ownership.owner.as_deref())
+        .collect();
     owners.sort_unstable();
     owners.dedup();
     match owners.as_slice() {
         [] => "-".to_owned(),
-        some => some.join(","),
+        names => names.join(","),
     }
 }
 
-fn backends(of: &Picture, service: Option<&str>) -> Vec<Row> {
-    let all = || of.sample.backends.is.iter().zip(&of.backends);
+fn backend_rows(dashboard: &Dashboard, service: Option<&str>) -> Vec<Row> {
+    let backends_with_rates = || {
+        dashboard
+            .sample
+            .backends
+            .value
+            .iter()
+            .zip(&dashboard.backend_rates)
+    };
     let mut flows: HashMap<&str, f64> = HashMap::new();
-    for (it, rates) in all() {
-        *flows.entry(&it.service).or_default() += rates.map_or(0.0, |it| it.flows);
+    for (backend, rates) in backends_with_rates() {
+        *flows.entry(&backend.service).or_default() += rates.map_or(0.0, |rates| rates.flows);
     }
-    let row = |(it, rates): (&Backend, &Option<Rates>)| {
-        let together = flows.get(it.service.as_str()).filter(|all| **all > 0.0);
-        let share = rates.and_then(|it| together.map(|all| it.flows / all));
+    let row = |(backend, rates): (&Backend, &Option<Rates>)| {
+        let service_flows = flows
+            .get(backend.service.as_str())
+            .filter(|total| **total > 0.0);
+        let share = rates.and_then(|rates| service_flows.map(|total| rates.flows / total));
         let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
-        let address = it.address.to_string();
-        let health = it.health.as_ref().map(show::health);
-        let health = health.map(|it| format!(", {it}")).unwrap_or_default();
+        let address = backend.address.to_string();
+        let health = backend.health.as_ref().map(show::format_health);
+        let health = health.map(|text| format!(", {text}")).unwrap_or_default();
         Row {
-            key: format!("{} {address}", it.service),
+            key: format!("{} {address}", backend.service),
             cells: vec![
-                Cell::Text(it.service.clone()),
-                Cell::Text(it.name.clone().unwrap_or_else(|| address.clone())),
+                Cell::Text(backend.service.clone()),
+                Cell::Text(backend.name.clone().unwrap_or_else(|| address.clone())),
                 Cell::Text(address.clone()),
-                Cell::Text(or_dash(&it.node)),
-                Cell::Text(it.mode.clone()),
-                Cell::Text(it.condition.clone()),
-                Cell::Count(it.weight.into()),
+                Cell::Text(or_dash(&backend.node)),
+                Cell::Text(backend.mode.clone()),
+                Cell::Text(backend.condition.clone()),
+                Cell::Count(backend.weight.into()),
                 Cell::Share(share),
-                Cell::Rate(rates.map(|it| it.flows)),
-                Cell::Rate(rates.map(|it| it.packets_in)),
-                Cell::Rate(rates.map(|it| it.packets_out)),
-                Cell::Rate(rates.map(|it| it.bits_in)),
-                Cell::Rate(rates.map(|it| it.bits_out)),
+                Cell::Rate(rates.map(|rates| rates.flows)),
+                Cell::Rate(rates.map(|rates| rates.packets_in)),
+                Cell::Rate(rates.map(|rates| rates.packets_out)),
+                Cell::Rate(rates.map(|rates| rates.bits_in)),
+                Cell::Rate(rates.map(|rates| rates.bits_out)),
             ],
-            mood: match it.condition.as_str() {
-                "ready" | "backup" => Mood::Well,
-                "draining" | "drained" => Mood::Odd,
-                _ => Mood::Bad,
+            severity: match backend.condition.as_str() {
+                "ready" | "backup" => Severity::Normal,
+                "draining" | "drained" => Severity::Warning,
+                _ => Severity::Critical,
             },
             detail: format!(
                 "{} at {address} by {}, weight {}{health}",
-                it.service, it.mode, it.weight
+                backend.service, backend.mode, backend.weight
             ),
         }
     };
-    let wanted = |(it, _): &(&Backend, _)| service.is_none_or(|name| it.service == name);
-    all().filter(wanted).map(row).collect()
+    let matches_service =
+        |(backend, _): &(&Backend, _)| service.is_none_or(|name| backend.service == name);
+    backends_with_rates()
+        .filter(matches_service)
+        .map(row)
+        .collect()
 }
 
-fn owners(of: &Picture, asked: Option<&Owner>) -> Vec<Row> {
+fn owner_rows(dashboard: &Dashboard, election: Option<&ElectionReport>) -> Vec<Row> {
     let mut names: HashMap<IpAddr, Vec<&str>> = HashMap::new();
-    for it in &of.sample.services.is {
-        for ip in addresses(it) {
-            names.entry(ip).or_default().push(&it.name);
+    for service in &dashboard.sample.services.value {
+        for ip in service_vips(service) {
+            names.entry(ip).or_default().push(&service.name);
         }
     }
-    let status = &of.sample.status;
-    let row = |(ip, held): (&IpAddr, &Held)| {
-        let here = status.is.announced.iter().filter(|it| it.vip == *ip);
+    let status = &dashboard.sample.status;
+    let row = |(ip, ownership): (&IpAddr, &VipOwnership)| {
+        let local_claims = status
+            .value
+            .announced
+            .iter()
+            .filter(|claim| claim.vip == *ip);
         let mut seen = HashSet::new();
-        let states = here.clone().filter(|it| seen.insert(&it.state));
-        let states: Vec<_> = states.map(|it| it.state.as_str()).collect();
-        let conflicts = here.map(|it| it.conflicts).sum();
-        let answer = asked.filter(|it| it.ip == *ip);
+        let states = local_claims
+            .clone()
+            .filter(|claim| seen.insert(&claim.state));
+        let states: Vec<_> = states.map(|claim| claim.state.as_str()).collect();
+        let conflicts = local_claims.map(|claim| claim.conflicts).sum();
+        let report = election.filter(|report| report.ip == *ip);
         Row {
             key: ip.to_string(),
             cells: vec![
                 Cell::Ip(*ip),
-                Cell::Text(held.owner.clone().unwrap_or_else(|| "nobody".to_owned())),
+                Cell::Text(
+                    ownership
+                        .owner
+                        .clone()
+                        .unwrap_or_else(|| "nobody".to_owned()),
+                ),
                 Cell::Text(match states.as_slice() {
                     [] => "-".to_owned(),
-                    some => some.join(", "),
+                    states => states.join(", "),
                 }),
                 Cell::Text(
                     names
                         .get(ip)
-                        .map_or_else(|| "-".to_owned(), |it| it.join(", ")),
+                        .map_or_else(|| "-".to_owned(), |names| names.join(", ")),
                 ),
-                Cell::For {
-                    seconds: status.at.saturating_duration_since(held.since).as_secs(),
-                    more: !held.seen,
+                Cell::Elapsed {
+                    seconds: status
+                        .received_at
+                        .saturating_duration_since(ownership.since)
+                        .as_secs(),
+                    is_lower_bound: !ownership.change_observed,
                 },
                 Cell::Count(conflicts),
             ],
-            mood: match (&held.owner, conflicts) {
-                (None, _) => Mood::Odd,
-                (Some(_), 0) => Mood::Well,
-                (Some(_), _) => Mood::Bad,
+            severity: match (&ownership.owner, conflicts) {
+                (None, _) => Severity::Warning,
+                (Some(_), 0) => Severity::Normal,
+                (Some(_), _) => Severity::Critical,
             },
-            detail: answer.map_or_else(
+            detail: report.map_or_else(
                 || format!("{ip}: asking the agent"),
-                election_report::in_short,
+                election_report::format_summary,
             ),
         }
     };
-    of.owners.iter().map(row).collect()
+    dashboard.owners.iter().map(row).collect()
 }
 
-fn verdicts(of: &Picture) -> Vec<Row> {
-    let all = of.sample.verdicts.is.iter().zip(&of.verdicts);
-    let mut rows: Vec<Row> = all
-        .map(|(it, rates)| {
-            let known = verdict(&it.verdict);
-            let (fate, mood) = match known.map(|it| it.fate()) {
-                Some(Fate::Pass) => ("pass", Mood::Well),
-                Some(Fate::Forward) => ("forward", Mood::Well),
-                Some(Fate::Refuse) => ("refuse", Mood::Well),
-                Some(Fate::Drop) => ("drop", Mood::Odd),
-                None => ("-", Mood::Well),
+fn verdict_rows(dashboard: &Dashboard) -> Vec<Row> {
+    let counts = dashboard
+        .sample
+        .verdicts
+        .value
+        .iter()
+        .zip(&dashboard.verdict_rates);
+    let mut rows: Vec<Row> = counts
+        .map(|(count, rates)| {
+            let verdict = verdict_by_name(&count.verdict);
+            let (fate, severity) = match verdict.map(|verdict| verdict.fate()) {
+                Some(Fate::Pass) => ("pass", Severity::Normal),
+                Some(Fate::Forward) => ("forward", Severity::Normal),
+                Some(Fate::Refuse) => ("refuse", Severity::Normal),
+                Some(Fate::Drop) => ("drop", Severity::Warning),
+                None => ("-", Severity::Normal),
             };
-            let flows_by = rates.is_some_and(|(packets, _)| packets > 0.0);
+            let has_traffic = rates.is_some_and(|(packets, _)| packets > 0.0);
             Row {
-                key: format!("{} {}", it.verdict, it.hook),
+                key: format!("{} {}", count.verdict, count.hook),
                 cells: vec![
-                    Cell::Text(it.verdict.clone()),
+                    Cell::Text(count.verdict.clone()),
                     Cell::Text(fate.to_owned()),
-                    Cell::Text(it.hook.clone()),
-                    Cell::Count(it.packets),
+                    Cell::Text(count.hook.clone()),
+                    Cell::Count(count.packets),
                     Cell::Rate(rates.map(|(packets, _)| packets)),
                     Cell::Rate(rates.map(|(_, bits)| bits)),
                 ],
-                mood: if flows_by { mood } else { Mood::Well },
-                detail: known.map_or_else(String::new, |it| it.text().to_owned()),
+                severity: if has_traffic {
+                    severity
+                } else {
+                    Severity::Normal
+                },
+                detail: verdict.map_or_else(String::new, |verdict| verdict.text().to_owned()),
             }
         })
         .collect();

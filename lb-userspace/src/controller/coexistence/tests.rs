@@ -1,36 +1,36 @@
-//! One Service, written by this controller and by another one.
+//! Tests of one Service whose status is written by both this controller and another one.
 
 use std::sync::Arc;
 
 use lb_source::{
     Origin,
-    kubernetes::{Known, Objects, Sourced, Terms},
+    kubernetes::{Objects, Sourced, TranslateOptions, TranslationCache},
 };
 use serde_json::{Value, json};
 
 use super::*;
 use crate::{
     controller::plan,
-    ipam::{self, Authority},
+    ipam::{self, Allocator},
 };
 
-/// The controller's loop against an API server with one Service.
-struct Cluster {
+/// Simulates the controller's reconcile loop against an API server with one Service.
+struct FakeCluster {
     service: Value,
-    version: u32,
+    resource_version: u32,
     ledger: Ledger,
-    coexistence: Coexistence,
+    tracker: ForeignWriteTracker,
     now: Instant,
 }
 
-fn sourced<T: serde::de::DeserializeOwned>(value: &Value) -> Vec<Arc<Sourced<T>>> {
+fn cluster_objects<T: serde::de::DeserializeOwned>(value: &Value) -> Vec<Arc<Sourced<T>>> {
     vec![Arc::new(Sourced {
         origin: Origin::Cluster,
         object: serde_json::from_value(value.clone()).unwrap(),
     })]
 }
 
-impl Cluster {
+impl FakeCluster {
     fn new(families: &[&str]) -> Self {
         let cluster_ips = &["10.96.0.10", "fd00:96::10"][..families.len()];
         let service = json!({
@@ -48,105 +48,107 @@ impl Cluster {
         });
         Self {
             service,
-            version: 0,
+            resource_version: 0,
             ledger: Ledger::default(),
-            coexistence: Coexistence::default(),
+            tracker: ForeignWriteTracker::default(),
             now: Instant::now(),
         }
     }
 
-    fn set_status(&mut self, addresses: &[&str]) {
+    fn set_status_addresses(&mut self, addresses: &[&str]) {
         let ingress = addresses.iter();
         let ingress = ingress.map(|ip| json!({ "ip": ip, "ipMode": "VIP" }));
         let ingress: Vec<Value> = ingress.collect();
-        self.store(json!({ "loadBalancer": { "ingress": ingress } }));
+        self.store_status(json!({ "loadBalancer": { "ingress": ingress } }));
     }
 
-    fn store(&mut self, status: Value) {
-        self.version += 1;
-        self.service["metadata"]["resourceVersion"] = self.version.to_string().into();
+    fn store_status(&mut self, status: Value) {
+        self.resource_version += 1;
+        self.service["metadata"]["resourceVersion"] = self.resource_version.to_string().into();
         self.service["status"] = status;
     }
 
-    fn plan(&mut self) -> Vec<Write> {
+    fn plan_writes(&mut self) -> Vec<StatusWrite> {
         let pool = json!({
             "apiVersion": "metallb.io/v1beta1",
             "kind": "IPAddressPool",
             "metadata": { "namespace": "metallb-system", "name": "pool" },
             "spec": { "addresses": ["192.0.2.8-192.0.2.9", "2001:db8::8/127"] },
         });
-        let services: Vec<Arc<Sourced<Service>>> = sourced(&self.service);
+        let services: Vec<Arc<Sourced<Service>>> = cluster_objects(&self.service);
         let objects = Objects {
             services: services.clone(),
-            pools: sourced(&pool),
+            pools: cluster_objects(&pool),
             ..Objects::default()
         };
-        let terms = Terms {
-            pooled: true,
-            ..Terms::default()
+        let options = TranslateOptions {
+            pools_only: true,
+            ..TranslateOptions::default()
         };
-        let loaded = kubernetes::translate(objects, &terms, &mut Known::default()).unwrap();
+        let loaded =
+            kubernetes::translate(objects, &options, &mut TranslationCache::default()).unwrap();
         let services = || services.iter().map(|service| &service.object);
-        self.coexistence.observe(services(), &mut self.ledger);
-        let assignment = ipam::assign(&loaded.desired, &self.ledger, Authority::This);
-        let mut writes = plan::services(services(), &assignment);
+        self.tracker.observe_services(services(), &mut self.ledger);
+        let assignment = ipam::assign(&loaded.desired, &self.ledger, Allocator::Standalone);
+        let mut writes = plan::service_writes(services(), &assignment);
         self.ledger = assignment.ledger;
-        self.coexistence.postpone_contested(&mut writes, self.now);
+        self.tracker
+            .postpone_contested_writes(&mut writes, self.now);
         writes
     }
 
-    /// Runs one pass. Returns the address that it wrote.
+    /// Runs one reconcile. Returns the address that it wrote to the Service's status, if any.
     fn reconcile(&mut self) -> Option<String> {
-        let writes = self.plan();
-        self.coexistence.record_writes(&writes, self.now);
+        let writes = self.plan_writes();
+        self.tracker.record_writes(&writes, self.now);
         let write = writes.first()?;
-        self.store(write.patch["status"].clone());
+        self.store_status(write.patch["status"].clone());
         write.addresses().first().map(ToString::to_string)
     }
 }
 
 #[test]
 fn the_controller_that_writes_first_decides_the_address() {
-    let mut cluster = Cluster::new(&["IPv4"]);
+    let mut cluster = FakeCluster::new(&["IPv4"]);
     // This write loses the race, and the API server rejects it.
-    assert_eq!(cluster.plan().len(), 1);
-    cluster.set_status(&["192.0.2.9"]);
+    assert_eq!(cluster.plan_writes().len(), 1);
+    cluster.set_status_addresses(&["192.0.2.9"]);
     assert_eq!(cluster.reconcile(), None);
 }
 
 #[test]
-fn the_order_of_a_dual_stack_pair_is_kept() {
-    let mut cluster = Cluster::new(&["IPv4", "IPv6"]);
-    cluster.set_status(&["2001:db8::8", "192.0.2.8"]);
+fn the_order_of_dual_stack_addresses_in_the_status_is_preserved() {
+    let mut cluster = FakeCluster::new(&["IPv4", "IPv6"]);
+    cluster.set_status_addresses(&["2001:db8::8", "192.0.2.8"]);
     assert_eq!(cluster.reconcile(), None);
 }
 
 #[test]
-fn a_cleared_status_is_restored_at_once() {
-    let mut cluster = Cluster::new(&["IPv4"]);
-    cluster.set_status(&["192.0.2.9"]);
+fn a_cleared_service_status_is_restored_immediately() {
+    let mut cluster = FakeCluster::new(&["IPv4"]);
+    cluster.set_status_addresses(&["192.0.2.9"]);
     assert_eq!(cluster.reconcile(), None);
-    cluster.set_status(&[]);
+    cluster.set_status_addresses(&[]);
     assert_eq!(cluster.reconcile().as_deref(), Some("192.0.2.9"));
 }
 
 #[test]
-fn a_controller_that_reverts_every_write_is_not_fought() {
-    let mut cluster = Cluster::new(&["IPv4"]);
+fn writes_back_off_while_another_controller_reverts_them() {
+    let mut cluster = FakeCluster::new(&["IPv4"]);
     let mut written_at = Vec::new();
-    cluster.set_status(&["198.51.100.1"]);
+    cluster.set_status_addresses(&["198.51.100.1"]);
     for minute in 0..30 {
         while cluster.reconcile().is_some() {
             written_at.push(minute);
             assert!(written_at.len() < 20, "{written_at:?}");
-            cluster.set_status(&["198.51.100.1"]);
+            cluster.set_status_addresses(&["198.51.100.1"]);
         }
         cluster.now += Duration::from_secs(60);
     }
     assert_eq!(written_at, [0, 0, 1, 3, 7, 15, 25]);
 
     // The other controller has stopped.
-    cluster.now += LONGEST_PAUSE;
+    cluster.now += MAX_WRITE_BACKOFF;
     assert_eq!(cluster.reconcile().as_deref(), Some("192.0.2.8"));
     assert_eq!(cluster.reconcile(), None);
 }

@@ -1,25 +1,25 @@
-//! What is written, and what is not.
+//! Tests of the status patches and Events that the controller plans.
 
 use k8s_openapi::api::core::v1::{ObjectReference, Service};
-use lb_model::Desired;
+use lb_model::DesiredState;
 use lb_source::{
-    Loaded, Origin,
-    kubernetes::{self, Known, Objects, Sourced, Terms},
+    LoadedSource, Origin,
+    kubernetes::{self, Objects, Sourced, TranslateOptions, TranslationCache},
 };
 use serde_json::{Value, json};
 
 use super::*;
-use crate::ipam::{Authority, Ledger, assign};
+use crate::ipam::{Allocator, Ledger, assign};
 
-fn sourced<T: serde::de::DeserializeOwned>(value: Value) -> Arc<Sourced<T>> {
+fn cluster_object<T: serde::de::DeserializeOwned>(value: Value) -> Arc<Sourced<T>> {
     Arc::new(Sourced {
         origin: Origin::Cluster,
         object: serde_json::from_value(value).unwrap(),
     })
 }
 
-/// A Service of type LoadBalancer, changed by `change`.
-fn service(name: &str, change: impl FnOnce(&mut Value)) -> Service {
+/// Builds a Service of type LoadBalancer, after applying `change` to its JSON.
+fn build_service(name: &str, change: impl FnOnce(&mut Value)) -> Service {
     let mut value = json!({
         "metadata": { "namespace": "default", "name": name, "resourceVersion": "7", "uid": "u" },
         "spec": {
@@ -34,7 +34,7 @@ fn service(name: &str, change: impl FnOnce(&mut Value)) -> Service {
     serde_json::from_value(value).unwrap()
 }
 
-fn pool(addresses: &str) -> Value {
+fn pool_json(addresses: &str) -> Value {
     json!({
         "apiVersion": "metallb.io/v1beta1",
         "kind": "IPAddressPool",
@@ -43,36 +43,44 @@ fn pool(addresses: &str) -> Value {
     })
 }
 
-/// What these ask for.
-fn wanted(all: &[Service], pools: &[Value]) -> Desired {
+/// Translates Services and pools into the desired state.
+fn desired_state(all_services: &[Service], pools: &[Value]) -> DesiredState {
     let objects = Objects {
-        services: all
+        services: all_services
             .iter()
-            .map(|it| sourced(serde_json::to_value(it).unwrap()))
+            .map(|service| cluster_object(serde_json::to_value(service).unwrap()))
             .collect(),
-        pools: pools.iter().cloned().map(sourced).collect(),
+        pools: pools.iter().cloned().map(cluster_object).collect(),
         ..Objects::default()
     };
-    let terms = Terms {
-        pooled: true,
-        ..Terms::default()
+    let options = TranslateOptions {
+        pools_only: true,
+        ..TranslateOptions::default()
     };
-    let loaded = kubernetes::translate(objects, &terms, &mut Known::default());
+    let loaded = kubernetes::translate(objects, &options, &mut TranslationCache::default());
     loaded.unwrap().desired
 }
 
-/// What a controller that has just started makes of these.
-fn assignment(all: &[Service], pools: &[Value]) -> Assignment {
-    assign(&wanted(all, pools), &Ledger::default(), Authority::This)
+/// Computes the assignment as a newly started controller does, with an empty ledger.
+fn initial_assignment(all_services: &[Service], pools: &[Value]) -> Assignment {
+    assign(
+        &desired_state(all_services, pools),
+        &Ledger::default(),
+        Allocator::Standalone,
+    )
 }
 
-fn written(all: &[Service], pools: &[Value]) -> Vec<Write> {
-    services(all.iter(), &assignment(all, pools))
+fn planned_writes(all_services: &[Service], pools: &[Value]) -> Vec<StatusWrite> {
+    service_writes(
+        all_services.iter(),
+        &initial_assignment(all_services, pools),
+    )
 }
 
-/// What the API server makes of a service by a merge patch, but for its version.
-fn patched(service: &Service, write: &Write) -> Service {
-    fn merge(into: &mut Value, patch: &Value) {
+/// Applies a merge patch to a Service as the API server does, but without incrementing the resource
+/// version.
+fn apply_patch(service: &Service, write: &StatusWrite) -> Service {
+    fn merge_json(into: &mut Value, patch: &Value) {
         let Value::Object(patch) = patch else {
             *into = patch.clone();
             return;
@@ -84,25 +92,28 @@ fn patched(service: &Service, write: &Write) -> Service {
         for (key, value) in patch {
             match value {
                 Value::Null => drop(into.remove(key)),
-                _ => merge(into.entry(key.clone()).or_insert(Value::Null), value),
+                _ => merge_json(into.entry(key.clone()).or_insert(Value::Null), value),
             }
         }
     }
     let mut value = serde_json::to_value(service).unwrap();
-    merge(&mut value, &write.patch);
+    merge_json(&mut value, &write.patch);
     serde_json::from_value(value).unwrap()
 }
 
 #[test]
-fn an_address_is_written_once_with_its_pool_for_the_version_that_was_read() {
-    let web = service("web", |_| {});
-    let writes = written(std::slice::from_ref(&web), &[pool("192.0.2.8-192.0.2.9")]);
+fn address_and_pool_are_written_once_conditional_on_the_resource_version() {
+    let web = build_service("web", |_| {});
+    let writes = planned_writes(
+        std::slice::from_ref(&web),
+        &[pool_json("192.0.2.8-192.0.2.9")],
+    );
     assert_eq!(writes.len(), 1);
     assert_eq!(writes[0].patch["metadata"]["resourceVersion"], "7");
     let event = writes[0].event.as_ref().unwrap();
     assert_eq!(event.reason, "IPAllocated");
     assert!(event.note.contains("192.0.2.8"), "{}", event.note);
-    let web = patched(&web, &writes[0]);
+    let web = apply_patch(&web, &writes[0]);
     let ingress = web
         .status
         .clone()
@@ -113,172 +124,229 @@ fn an_address_is_written_once_with_its_pool_for_the_version_that_was_read() {
         .unwrap();
     assert_eq!(ingress[0].ip.as_deref(), Some("192.0.2.8"));
     assert_eq!(ingress[0].ip_mode.as_deref(), Some("VIP"));
-    assert_eq!(annotation(&web), Some("pool"));
-    // Another controller reads that, and has nothing to add.
-    assert_eq!(written(&[web], &[pool("192.0.2.8-192.0.2.9")]), []);
+    assert_eq!(annotated_pool(&web), Some("pool"));
+    // A second controller that reads the patched Service plans no writes.
+    assert_eq!(
+        planned_writes(&[web], &[pool_json("192.0.2.8-192.0.2.9")]),
+        []
+    );
 }
 
 #[test]
-fn what_a_service_says_stays_with_it_whatever_its_name() {
-    let late = service("zz", |it| {
-        it["spec"]["clusterIP"] = json!("10.96.0.11");
-        it["status"]["loadBalancer"]["ingress"] = json!([{ "ip": "192.0.2.8", "ipMode": "VIP" }]);
-        it["metadata"]["annotations"] = json!({ FROM_POOL: "pool" });
+fn service_keeps_its_status_address_regardless_of_name_order() {
+    let late = build_service("zz", |json| {
+        json["spec"]["clusterIP"] = json!("10.96.0.11");
+        json["status"]["loadBalancer"]["ingress"] = json!([{ "ip": "192.0.2.8", "ipMode": "VIP" }]);
+        json["metadata"]["annotations"] = json!({ ALLOCATED_FROM_POOL: "pool" });
     });
-    let all = [service("aa", |_| {}), late];
-    let writes = written(&all, &[pool("192.0.2.8-192.0.2.9")]);
+    let all_services = [build_service("aa", |_| {}), late];
+    let writes = planned_writes(&all_services, &[pool_json("192.0.2.8-192.0.2.9")]);
     assert_eq!(writes.len(), 1);
     assert_eq!(writes[0].name, "aa");
     assert!(writes[0].patch.to_string().contains("192.0.2.9"));
 }
 
 #[test]
-fn who_is_refused_has_nothing_and_is_told_why_once() {
-    let stale = service("web", |it| {
-        it["status"]["loadBalancer"]["ingress"] = json!([{ "ip": "198.51.100.1" }]);
-        it["metadata"]["annotations"] = json!({ FROM_POOL: "gone" });
+fn failed_allocation_clears_the_status_and_publishes_one_event() {
+    let stale = build_service("web", |json| {
+        json["status"]["loadBalancer"]["ingress"] = json!([{ "ip": "198.51.100.1" }]);
+        json["metadata"]["annotations"] = json!({ ALLOCATED_FROM_POOL: "gone" });
     });
-    let all = [stale];
-    let assignment = assignment(&all, &[]);
-    let writes = services(all.iter(), &assignment);
-    let cleared = patched(&all[0], &writes[0]);
-    assert_eq!(annotation(&cleared), None);
+    let all_services = [stale];
+    let assignment = initial_assignment(&all_services, &[]);
+    let writes = service_writes(all_services.iter(), &assignment);
+    let cleared = apply_patch(&all_services[0], &writes[0]);
+    assert_eq!(annotated_pool(&cleared), None);
     assert_eq!(cleared.status.unwrap().load_balancer.unwrap().ingress, None);
-    assert_eq!(writes[0].event, None, "a refusal is told by itself");
-    let now = refused(&assignment);
-    let told = refusals(all.iter(), &now, &BTreeMap::new());
-    assert_eq!(told.len(), 1);
-    assert!(
-        told[0].warning && told[0].note.contains("no pool is defined"),
-        "{told:?}"
+    assert_eq!(
+        writes[0].event, None,
+        "an allocation failure has its own Event"
     );
-    assert_eq!(refusals(all.iter(), &now, &now), []);
+    let errors = allocation_errors(&assignment);
+    let events = allocation_failure_events(all_services.iter(), &errors, &BTreeMap::new());
+    assert_eq!(events.len(), 1);
+    assert!(
+        events[0].is_warning && events[0].note.contains("no pool is defined"),
+        "{events:?}"
+    );
+    assert_eq!(
+        allocation_failure_events(all_services.iter(), &errors, &errors),
+        []
+    );
 }
 
 #[test]
-fn who_does_not_count_as_it_is_is_told_why_once() {
-    let value = |it: Service| serde_json::to_value(it).unwrap();
-    let scene = Scene {
-        gateways: Arc::default(),
-        outcome: Ok(Loaded::default()),
-        services: vec![sourced(value(service("web", |_| {})))],
-        pools: vec![sourced(pool("192.0.2.9-192.0.2.8"))],
-        advertisements: Vec::new(),
-        config: Some(ObjectReference {
+fn each_invalid_object_gets_one_warning_event() {
+    let value = |service: Service| serde_json::to_value(service).unwrap();
+    let snapshot = ClusterSnapshot {
+        gateway_plan: Arc::default(),
+        load_result: Ok(LoadedSource::default()),
+        services: vec![cluster_object(value(build_service("web", |_| {})))],
+        pools: vec![cluster_object(pool_json("192.0.2.9-192.0.2.8"))],
+        l2_advertisements: Vec::new(),
+        legacy_config_map: Some(ObjectReference {
             kind: Some("ConfigMap".to_owned()),
             namespace: Some("metallb-system".to_owned()),
             name: Some("config".to_owned()),
             ..ObjectReference::default()
         }),
     };
-    let note = |object: &str, refused| Note {
+    let diagnostic = |object: &str, refused| Warning {
         origin: Origin::Cluster,
         object: object.to_owned(),
-        what: format!("what is wrong with {object}"),
-        refused,
+        message: format!("what is wrong with {object}"),
+        object_rejected: refused,
     };
-    let (web, lan) = ("Service default/web", "IPAddressPool naru-system/pool");
+    let (web, pool_label) = ("Service default/web", "IPAddressPool naru-system/pool");
     let config = "ConfigMap metallb-system/config";
-    let notes = [note(web, true), note(lan, true), note(config, true)];
-    let told = invalid(&scene, &notes, &[]);
-    let of = |it: &Event| {
-        let of = it.of.clone();
-        let parts = [of.api_version, of.kind, of.namespace, of.name];
+    let diagnostics = [
+        diagnostic(web, true),
+        diagnostic(pool_label, true),
+        diagnostic(config, true),
+    ];
+    let events = invalid_object_events(&snapshot, &diagnostics, &[]);
+    let describe_target = |event: &PlannedEvent| {
+        let target = event.regarding.clone();
+        let parts = [
+            target.api_version,
+            target.kind,
+            target.namespace,
+            target.name,
+        ];
         parts.map(Option::unwrap_or_default).join(" ")
     };
     assert_eq!(
-        told.iter().map(of).collect::<Vec<_>>(),
+        events.iter().map(describe_target).collect::<Vec<_>>(),
         [
             "v1 Service default web",
             "metallb.io/v1beta1 IPAddressPool naru-system pool",
             " ConfigMap metallb-system config",
         ]
     );
-    assert!(told.iter().all(|it| it.warning && it.reason == "Invalid"));
-    assert_eq!(told[0].of.uid.as_deref(), Some("u"));
-    assert!(told[0].note.contains("what is wrong with Service"));
-    assert_eq!(invalid(&scene, &notes, &notes[..1]).len(), 2);
-    assert_eq!(invalid(&scene, &[note(web, false)], &[]), []);
-    // One that is gone meanwhile.
-    assert_eq!(invalid(&scene, &[note("Service default/a", true)], &[]), []);
+    assert!(
+        events
+            .iter()
+            .all(|event| event.is_warning && event.reason == "Invalid")
+    );
+    assert_eq!(events[0].regarding.uid.as_deref(), Some("u"));
+    assert!(events[0].note.contains("what is wrong with Service"));
+    assert_eq!(
+        invalid_object_events(&snapshot, &diagnostics, &diagnostics[..1]).len(),
+        2
+    );
+    assert_eq!(
+        invalid_object_events(&snapshot, &[diagnostic(web, false)], &[]),
+        []
+    );
+    // An object that has since been deleted gets no Event.
+    assert_eq!(
+        invalid_object_events(&snapshot, &[diagnostic("Service default/a", true)], &[]),
+        []
+    );
 }
 
 #[test]
-fn what_others_gave_stays_theirs() {
-    // Of a class of theirs, and one of ours that somebody gave an address of no pool.
-    let others = service("aa", |it| {
-        it["spec"]["loadBalancerClass"] = json!("example.org/other");
-        it["status"]["loadBalancer"]["ingress"] = json!([{ "ip": "192.0.2.8" }]);
+fn addresses_allocated_by_other_controllers_are_not_reused_or_cleared() {
+    // One Service has another load balancer class. The second is Naru's, but has an address from
+    // outside the pools.
+    let other_class = build_service("aa", |json| {
+        json["spec"]["loadBalancerClass"] = json!("example.org/other");
+        json["status"]["loadBalancer"]["ingress"] = json!([{ "ip": "192.0.2.8" }]);
     });
-    let invalid = service("bb", |it| {
-        it["spec"]["clusterIP"] = json!("10.96.0.12");
-        it["status"]["loadBalancer"]["ingress"] = json!([{ "ip": "198.51.100.7" }]);
+    let invalid = build_service("bb", |json| {
+        json["spec"]["clusterIP"] = json!("10.96.0.12");
+        json["status"]["loadBalancer"]["ingress"] = json!([{ "ip": "198.51.100.7" }]);
     });
-    let wants = service("cc", |it| {
-        it["spec"]["clusterIP"] = json!("10.96.0.11");
+    let unallocated = build_service("cc", |json| {
+        json["spec"]["clusterIP"] = json!("10.96.0.11");
     });
-    let all = [others, invalid, wants];
-    let mut desired = wanted(&all, &[pool("192.0.2.8-192.0.2.9")]);
-    desired.balancers.retain(|name, _| name.0 != "default/bb");
-    desired.foreign = foreign(all.iter(), |it| desired.balancers.contains_key(it));
-    assert_eq!(desired.foreign.len(), 2);
-    let now = assign(&desired, &Ledger::default(), Authority::This);
-    let writes = services(all.iter(), &now);
+    let all_services = [other_class, invalid, unallocated];
+    let mut desired = desired_state(&all_services, &[pool_json("192.0.2.8-192.0.2.9")]);
+    desired
+        .address_requests
+        .retain(|name, _| name.0 != "default/bb");
+    desired.foreign_addresses = foreign_addresses(all_services.iter(), |name| {
+        desired.address_requests.contains_key(name)
+    });
+    assert_eq!(desired.foreign_addresses.len(), 2);
+    let assigned = assign(&desired, &Ledger::default(), Allocator::Standalone);
+    let writes = service_writes(all_services.iter(), &assigned);
     assert_eq!(writes.len(), 1, "{writes:?}");
     assert!(writes[0].name == "cc" && writes[0].patch.to_string().contains("192.0.2.9"));
-    // Nor by name; but who says itself that it has it keeps it: the two may have shared it.
-    let mut asks = desired.clone();
-    let cc = BalancerName("default/cc".to_owned());
-    let mut balancer = asks.balancers.get(&cc).unwrap().clone();
-    balancer.requested = vec!["192.0.2.8".parse().unwrap()];
-    asks.balancers.insert(cc.clone(), balancer.clone());
-    let refused = assign(&asks, &Ledger::default(), Authority::This).refused;
-    assert!(matches!(refused[&cc], Refusal::Taken { .. }), "{refused:?}");
-    balancer.given = balancer.requested.clone();
-    asks.balancers.insert(cc.clone(), balancer);
-    let kept = assign(&asks, &Ledger::default(), Authority::This);
-    assert!(kept.addresses.contains_key(&cc), "{:?}", kept.refused);
-    // Without any pool nothing is taken from those that were given theirs by others.
-    assert_eq!(written(&all[1..], &[]), []);
+    // An explicit request for the address fails too. But a Service that already has it in its
+    // status keeps it, because the two may have shared it.
+    let mut with_request = desired.clone();
+    let cc = LoadBalancerName("default/cc".to_owned());
+    let mut balancer = with_request.address_requests.get(&cc).unwrap().clone();
+    balancer.requested_addresses = vec!["192.0.2.8".parse().unwrap()];
+    with_request
+        .address_requests
+        .insert(cc.clone(), balancer.clone());
+    let errors = assign(&with_request, &Ledger::default(), Allocator::Standalone).errors;
+    assert!(
+        matches!(errors[&cc], AllocationError::AddressInUse { .. }),
+        "{errors:?}"
+    );
+    balancer.status_addresses = balancer.requested_addresses.clone();
+    with_request.address_requests.insert(cc.clone(), balancer);
+    let retained = assign(&with_request, &Ledger::default(), Allocator::Standalone);
+    assert!(
+        retained.addresses.contains_key(&cc),
+        "{:?}",
+        retained.errors
+    );
+    // Without any pool, addresses that another controller allocated are not cleared.
+    assert_eq!(planned_writes(&all_services[1..], &[]), []);
 }
 
 #[test]
-fn a_service_of_another_class_is_left_as_it_is() {
-    let others = service("web", |it| {
-        it["spec"]["loadBalancerClass"] = json!("example.org/other");
-        it["status"]["loadBalancer"]["ingress"] = json!([{ "ip": "198.51.100.1" }]);
-        it["metadata"]["annotations"] = json!({ FROM_POOL: "theirs" });
+fn service_of_another_load_balancer_class_is_not_modified() {
+    let other_class = build_service("web", |json| {
+        json["spec"]["loadBalancerClass"] = json!("example.org/other");
+        json["status"]["loadBalancer"]["ingress"] = json!([{ "ip": "198.51.100.1" }]);
+        json["metadata"]["annotations"] = json!({ ALLOCATED_FROM_POOL: "theirs" });
     });
-    assert_eq!(written(&[others], &[pool("192.0.2.8-192.0.2.9")]), []);
+    assert_eq!(
+        planned_writes(&[other_class], &[pool_json("192.0.2.8-192.0.2.9")]),
+        []
+    );
 }
 
 #[test]
-fn a_service_that_is_of_another_type_now_has_no_address() {
-    let inside = service("web", |it| {
-        it["spec"]["type"] = json!("ClusterIP");
-        it["status"]["loadBalancer"]["ingress"] = json!([{ "ip": "192.0.2.8" }]);
-        it["metadata"]["annotations"] = json!({ FROM_POOL: "pool", "kept": "yes" });
+fn service_changed_to_cluster_ip_loses_its_address_and_pool_annotation() {
+    let cluster_ip_service = build_service("web", |json| {
+        json["spec"]["type"] = json!("ClusterIP");
+        json["status"]["loadBalancer"]["ingress"] = json!([{ "ip": "192.0.2.8" }]);
+        json["metadata"]["annotations"] = json!({ ALLOCATED_FROM_POOL: "pool", "kept": "yes" });
     });
-    let all = [inside];
-    let writes = written(&all, &[pool("192.0.2.8-192.0.2.9")]);
-    let inside = patched(&all[0], &writes[0]);
-    assert_eq!(inside.status.unwrap().load_balancer.unwrap().ingress, None);
-    let annotations = inside.metadata.annotations.unwrap();
+    let all_services = [cluster_ip_service];
+    let writes = planned_writes(&all_services, &[pool_json("192.0.2.8-192.0.2.9")]);
+    let cluster_ip_service = apply_patch(&all_services[0], &writes[0]);
+    assert_eq!(
+        cluster_ip_service
+            .status
+            .unwrap()
+            .load_balancer
+            .unwrap()
+            .ingress,
+        None
+    );
+    let annotations = cluster_ip_service.metadata.annotations.unwrap();
     assert_eq!(annotations.into_keys().collect::<Vec<_>>(), ["kept"]);
 }
 
 #[test]
-fn pools_say_how_full_they_are() {
-    let all = [service("web", |_| {})];
-    let pools = [pool("192.0.2.8-192.0.2.10")];
-    let assignment = assignment(&all, &pools);
+fn pool_status_reports_assigned_and_available_counts() {
+    let all_services = [build_service("web", |_| {})];
+    let pools = [pool_json("192.0.2.8-192.0.2.10")];
+    let assignment = initial_assignment(&all_services, &pools);
     let mut object: IpAddressPool = serde_json::from_value(pools[0].clone()).unwrap();
-    let writes = super::pools(std::iter::once(&object), &assignment);
+    let writes = pool_writes(std::iter::once(&object), &assignment);
     let status = &writes[0].patch["status"];
     assert_eq!(
         (&status["assignedIPv4"], &status["availableIPv4"]),
         (&json!(1), &json!(2))
     );
     object.status = Some(status.clone());
-    assert_eq!(super::pools(std::iter::once(&object), &assignment), []);
+    assert_eq!(pool_writes(std::iter::once(&object), &assignment), []);
 }

@@ -1,142 +1,174 @@
-//! Which address of which pool a service is given, and what stays with it when pools change.
+//! Tests of pool and address selection, and of the addresses that a Service keeps when pools
+//! change.
 
 use std::net::IpAddr;
 
-use super::{World, asking, has, name, sharing, tutorial};
-use crate::ipam::{Assignment, Authority, Ledger, assign};
+use super::{
+    Manifests, addresses_or_error, default_namespace_name, pool_annotation, sharing_key_annotation,
+    tutorial_manifests,
+};
+use crate::ipam::{Allocator, Assignment, Ledger, assign};
 
-fn dual(addresses: &str) -> World {
-    World::default().pool("lan", &format!("addresses: [{addresses}]"))
+fn single_pool_manifests(addresses: &str) -> Manifests {
+    Manifests::default().with_pool("lan", &format!("addresses: [{addresses}]"))
 }
 
-fn policy(policy: &str) -> String {
+fn ip_family_policy(policy: &str) -> String {
     format!(", ipFamilyPolicy: {policy}")
 }
 
 #[test]
-fn what_becomes_of_one_family_is_no_matter_of_the_other() {
-    for both in [policy("PreferDualStack"), policy("RequireDualStack")] {
-        let with = |addresses: &str, ledger: &Ledger| {
-            let world = dual(addresses).service_with("web", "", &both);
-            world.assign(ledger)
+fn changing_the_range_of_one_family_keeps_the_address_of_the_other() {
+    for dual_stack in [
+        ip_family_policy("PreferDualStack"),
+        ip_family_policy("RequireDualStack"),
+    ] {
+        let assign_with_ranges = |addresses: &str, ledger: &Ledger| {
+            let manifests =
+                single_pool_manifests(addresses).with_custom_service("web", "", &dual_stack);
+            manifests.assign(ledger)
         };
-        let first = with("10.0.0.1-10.0.0.9, 'fd00:1::/64'", &Ledger::default());
-        assert_eq!(has(&first, "web"), "10.0.0.1 fd00:1::");
-        let renumbered = with("10.0.0.0-10.0.0.9, 'fd00:2::/64'", &first.ledger);
-        assert_eq!(has(&renumbered, "web"), "10.0.0.1 fd00:2::");
-        let lost = with("10.0.0.0-10.0.0.9", &renumbered.ledger);
-        assert_eq!(has(&lost, "web"), "10.0.0.1");
-        let reverse = with("10.0.1.0-10.0.1.9, 'fd00:1::/64'", &first.ledger);
-        assert_eq!(has(&reverse, "web"), "10.0.1.0 fd00:1::");
-        // The same for whoever begins to give addresses out, and knows what Services say alone.
-        let mut world = dual("10.0.0.0-10.0.0.9, 'fd00:2::/64'").service_with("web", "", &both);
+        let first = assign_with_ranges("10.0.0.1-10.0.0.9, 'fd00:1::/64'", &Ledger::default());
+        assert_eq!(addresses_or_error(&first, "web"), "10.0.0.1 fd00:1::");
+        let renumbered = assign_with_ranges("10.0.0.0-10.0.0.9, 'fd00:2::/64'", &first.ledger);
+        assert_eq!(addresses_or_error(&renumbered, "web"), "10.0.0.1 fd00:2::");
+        let lost = assign_with_ranges("10.0.0.0-10.0.0.9", &renumbered.ledger);
+        assert_eq!(addresses_or_error(&lost, "web"), "10.0.0.1");
+        let reverse = assign_with_ranges("10.0.1.0-10.0.1.9, 'fd00:1::/64'", &first.ledger);
+        assert_eq!(addresses_or_error(&reverse, "web"), "10.0.1.0 fd00:1::");
+        // A new allocator, which has an empty ledger and only the Service status, also keeps the
+        // valid address.
+        let mut manifests = single_pool_manifests("10.0.0.0-10.0.0.9, 'fd00:2::/64'")
+            .with_custom_service("web", "", &dual_stack);
         let status = "status: {loadBalancer: {ingress: [{ip: 10.0.0.1}, {ip: 'fd00:1::'}]}}\n";
-        world.0[1].push_str(status);
-        let anew = world.assign(&Ledger::default());
-        assert_eq!(has(&anew, "web"), "10.0.0.1 fd00:2::");
-        let told = world.assign_by(&Ledger::default(), Authority::Source);
-        assert_eq!(has(&told, "web"), "10.0.0.1");
+        manifests.0[1].push_str(status);
+        let restarted = manifests.assign(&Ledger::default());
+        assert_eq!(addresses_or_error(&restarted, "web"), "10.0.0.1 fd00:2::");
+        let from_status =
+            manifests.assign_with_allocator(&Ledger::default(), Allocator::ServiceStatus);
+        assert_eq!(addresses_or_error(&from_status, "web"), "10.0.0.1");
     }
-    let required = dual("10.0.0.1-10.0.0.9, 'fd00::/64'")
-        .service_with("web", "", &policy("RequireDualStack"))
+    let required = single_pool_manifests("10.0.0.1-10.0.0.9, 'fd00::/64'")
+        .with_custom_service("web", "", &ip_family_policy("RequireDualStack"))
         .assign(&Ledger::default());
-    let lost = dual("10.0.0.1-10.0.0.9").service_with("web", "", &policy("RequireDualStack"));
+    let lost = single_pool_manifests("10.0.0.1-10.0.0.9").with_custom_service(
+        "web",
+        "",
+        &ip_family_policy("RequireDualStack"),
+    );
     let lost = lost.assign(&required.ledger);
-    let why = lost.lacking[&name("web")].to_string();
-    assert!(why.contains("also needs an IPv6 address"), "{why}");
+    let message = lost.second_family_errors[&default_namespace_name("web")].to_string();
+    assert!(message.contains("also needs an IPv6 address"), "{message}");
 }
 
 #[test]
-fn two_families_are_looked_for_in_the_pools_for_it_before_all_others() {
-    let world = World::default()
-        .pool("all", "addresses: [10.0.0.1-10.0.0.9, 'fd00::/64']")
-        .pool(
+fn dual_stack_services_try_restricted_pools_before_unrestricted_pools() {
+    let manifests = Manifests::default()
+        .with_pool("all", "addresses: [10.0.0.1-10.0.0.9, 'fd00::/64']")
+        .with_pool(
             "own",
             "addresses: [10.0.1.1-10.0.1.9], serviceAllocation: {namespaces: [default]}",
         )
-        .service_with("prefer", "", &policy("PreferDualStack"))
-        .service_with("require", "", &policy("RequireDualStack"));
-    let assigned = world.assign(&Ledger::default());
-    assert_eq!(has(&assigned, "prefer"), "10.0.1.1");
-    assert_eq!(has(&assigned, "require"), "10.0.0.1 fd00::");
+        .with_custom_service("prefer", "", &ip_family_policy("PreferDualStack"))
+        .with_custom_service("require", "", &ip_family_policy("RequireDualStack"));
+    let assigned = manifests.assign(&Ledger::default());
+    assert_eq!(addresses_or_error(&assigned, "prefer"), "10.0.1.1");
+    assert_eq!(addresses_or_error(&assigned, "require"), "10.0.0.1 fd00::");
 }
 
 #[test]
-fn who_gets_one_family_gets_the_first_that_it_names() {
-    let world = World::default()
-        .pool("a", "addresses: [10.0.0.1-10.0.0.9]")
-        .pool("b", "addresses: ['fd00::/64']")
-        .service_with(
+fn prefer_dual_stack_falls_back_to_the_primary_family() {
+    let manifests = Manifests::default()
+        .with_pool("a", "addresses: [10.0.0.1-10.0.0.9]")
+        .with_pool("b", "addresses: ['fd00::/64']")
+        .with_custom_service(
             "v6",
             "",
-            &format!(", ipFamilies: [IPv6, IPv4]{}", policy("PreferDualStack")),
+            &format!(
+                ", ipFamilies: [IPv6, IPv4]{}",
+                ip_family_policy("PreferDualStack")
+            ),
         )
-        .service_with("v4", "", &policy("PreferDualStack"));
-    let assigned = world.assign(&Ledger::default());
-    assert_eq!(has(&assigned, "v6"), "fd00::");
-    assert_eq!(has(&assigned, "v4"), "10.0.0.1");
+        .with_custom_service("v4", "", &ip_family_policy("PreferDualStack"));
+    let assigned = manifests.assign(&Ledger::default());
+    assert_eq!(addresses_or_error(&assigned, "v6"), "fd00::");
+    assert_eq!(addresses_or_error(&assigned, "v4"), "10.0.0.1");
 }
 
 #[test]
-fn who_has_the_same_key_shares_without_asking_for_the_address() {
+fn services_with_the_same_sharing_key_share_without_requesting_the_address() {
     let port = |port: u16| format!(", ports: [{{port: {port}}}]");
-    let asks = format!("{}, loadBalancerIP: 192.168.56.13", port(80));
-    let world = tutorial()
-        .pool("later", "addresses: [192.168.57.1-192.168.57.9]")
-        .service_with("one", &sharing("web"), &asks)
-        .service_with("two", &sharing("web"), &port(443))
-        .service_with("zoo", &sharing("web"), &port(80));
-    let assigned = world.assign(&Ledger::default());
-    assert_eq!(has(&assigned, "two"), "192.168.56.13");
-    assert_eq!(has(&assigned, "zoo"), "192.168.56.11", "the port is taken");
-}
-
-#[test]
-fn an_address_of_a_pool_that_gives_none_unasked_is_given_back_to_those_alone_that_ask_again() {
-    let world = || tutorial().pool("shy", "addresses: [10.0.0.1-10.0.0.9], autoAssign: false");
-    let had = world().service_with("a", &asking("shy"), "");
-    let had = had.assign(&Ledger::default());
-    assert_eq!(has(&had, "a"), "10.0.0.1");
-    let gone = world().assign(&had.ledger);
-    let back = world().service_with("a", &asking("shy"), "");
-    assert_eq!(has(&back.assign(&gone.ledger), "a"), "10.0.0.1");
-    let back = world().service("a").assign(&gone.ledger);
-    assert_eq!(has(&back, "a"), "192.168.56.11");
-    // One that is in use is not taken away because the Service asks for nothing any more.
-    let still = world().service("a").assign(&had.ledger);
-    assert_eq!(has(&still, "a"), "10.0.0.1");
-}
-
-fn with_station(world: &World, ledger: &Ledger) -> Assignment {
-    let mut desired = world.desired();
-    let station: IpAddr = [192, 168, 56, 11].into();
-    let why = "station 02:00:00:00:00:01 answers for it".to_owned();
-    desired.unusable.insert(station, why);
-    assign(&desired, ledger, Authority::This)
-}
-
-#[test]
-fn an_address_that_no_service_can_have_is_given_to_none() {
-    let world = tutorial()
-        .service("a")
-        .service_with("b", "", ", loadBalancerIP: 192.168.56.11");
-    let assigned = with_station(&world, &Ledger::default());
-    assert_eq!(has(&assigned, "a"), "192.168.56.12");
+    let requesting_spec = format!("{}, loadBalancerIP: 192.168.56.13", port(80));
+    let manifests = tutorial_manifests()
+        .with_pool("later", "addresses: [192.168.57.1-192.168.57.9]")
+        .with_custom_service("one", &sharing_key_annotation("web"), &requesting_spec)
+        .with_custom_service("two", &sharing_key_annotation("web"), &port(443))
+        .with_custom_service("zoo", &sharing_key_annotation("web"), &port(80));
+    let assigned = manifests.assign(&Ledger::default());
+    assert_eq!(addresses_or_error(&assigned, "two"), "192.168.56.13");
     assert_eq!(
-        has(&assigned, "b"),
+        addresses_or_error(&assigned, "zoo"),
+        "192.168.56.11",
+        "the port is taken"
+    );
+}
+
+#[test]
+fn released_address_without_auto_assign_is_restored_only_if_the_pool_is_requested() {
+    let manifests = || {
+        tutorial_manifests().with_pool("shy", "addresses: [10.0.0.1-10.0.0.9], autoAssign: false")
+    };
+    let initial = manifests().with_custom_service("a", &pool_annotation("shy"), "");
+    let initial = initial.assign(&Ledger::default());
+    assert_eq!(addresses_or_error(&initial, "a"), "10.0.0.1");
+    let gone = manifests().assign(&initial.ledger);
+    let back = manifests().with_custom_service("a", &pool_annotation("shy"), "");
+    assert_eq!(
+        addresses_or_error(&back.assign(&gone.ledger), "a"),
+        "10.0.0.1"
+    );
+    let back = manifests().with_service("a").assign(&gone.ledger);
+    assert_eq!(addresses_or_error(&back, "a"), "192.168.56.11");
+    // An address in use is not released merely because the Service stops requesting its pool.
+    let still = manifests().with_service("a").assign(&initial.ledger);
+    assert_eq!(addresses_or_error(&still, "a"), "10.0.0.1");
+}
+
+fn assign_with_conflicting_host(manifests: &Manifests, ledger: &Ledger) -> Assignment {
+    let mut desired = manifests.to_desired();
+    let conflicting_ip: IpAddr = [192, 168, 56, 11].into();
+    let message = "station 02:00:00:00:00:01 answers for it".to_owned();
+    desired.unusable_addresses.insert(conflicting_ip, message);
+    assign(&desired, ledger, Allocator::Standalone)
+}
+
+#[test]
+fn unusable_address_is_never_allocated() {
+    let manifests = tutorial_manifests().with_service("a").with_custom_service(
+        "b",
+        "",
+        ", loadBalancerIP: 192.168.56.11",
+    );
+    let assigned = assign_with_conflicting_host(&manifests, &Ledger::default());
+    assert_eq!(addresses_or_error(&assigned, "a"), "192.168.56.12");
+    assert_eq!(
+        addresses_or_error(&assigned, "b"),
         "192.168.56.11 cannot be assigned: station 02:00:00:00:00:01 answers for it; \
          request another address"
     );
-    // Found out once it was given.
-    let before = tutorial().service("a").assign(&Ledger::default());
-    assert_eq!(has(&before, "a"), "192.168.56.11");
-    let after = with_station(&tutorial().service("a"), &before.ledger);
-    assert_eq!(has(&after, "a"), "192.168.56.12");
-    let only = World::default().pool("one", "addresses: [192.168.56.11/32]");
-    let none = with_station(&only.service("a"), &Ledger::default());
-    let why = has(&none, "a");
+    // The conflict is discovered only after the address was allocated.
+    let before = tutorial_manifests()
+        .with_service("a")
+        .assign(&Ledger::default());
+    assert_eq!(addresses_or_error(&before, "a"), "192.168.56.11");
+    let after =
+        assign_with_conflicting_host(&tutorial_manifests().with_service("a"), &before.ledger);
+    assert_eq!(addresses_or_error(&after, "a"), "192.168.56.12");
+    let only = Manifests::default().with_pool("one", "addresses: [192.168.56.11/32]");
+    let none = assign_with_conflicting_host(&only.with_service("a"), &Ledger::default());
+    let message = addresses_or_error(&none, "a");
     assert!(
-        why.contains("add addresses") && !why.contains("remove"),
-        "{why}"
+        message.contains("add addresses") && !message.contains("remove"),
+        "{message}"
     );
 }

@@ -1,57 +1,77 @@
-//! Pools that follow a prefix, or take addresses by DHCP.
+//! Tests of pools that use an interface's IPv6 prefix or lease their addresses by DHCP.
 
 use serde_json::{Value, json};
 
 use super::*;
 use crate::{
-    election::{self, Advertised},
-    ipam::{lessees, usage},
+    election::{self, AnnounceScope},
+    ipam::{pool_usage, required_dhcp_clients},
 };
 
-fn world(annotation: &str, addresses: &str) -> World {
+fn annotated_pool_manifests(annotation: &str, addresses: &str) -> Manifests {
     let name = format!("home, annotations: {{naru.dev/{annotation}: eth0}}");
-    World::default().pool(&name, &format!("addresses: ['{addresses}']"))
+    Manifests::default().with_pool(&name, &format!("addresses: ['{addresses}']"))
 }
 
-fn with_status(world: World, ip: &str) -> World {
+fn with_service_status(manifests: Manifests, ip: &str) -> Manifests {
     let status = format!("}}\nstatus: {{loadBalancer: {{ingress: [{{ip: '{ip}'}}]}}");
-    world.service_with("web", "", &status)
+    manifests.with_custom_service("web", "", &status)
 }
 
-fn knowing(world: &World, learned: Value, ledger: &Ledger, by: Authority<'_>) -> Assignment {
-    let mut desired = world.desired();
-    desired.learned = serde_json::from_value(learned).unwrap();
-    assign(&desired, ledger, by)
+fn assign_with_dynamic_addresses(
+    manifests: &Manifests,
+    dynamic_addresses: Value,
+    ledger: &Ledger,
+    allocator: Allocator<'_>,
+) -> Assignment {
+    let mut desired = manifests.to_desired();
+    desired.dynamic_addresses = serde_json::from_value(dynamic_addresses).unwrap();
+    assign(&desired, ledger, allocator)
 }
 
-fn fresh(world: &World, learned: Value) -> Assignment {
-    knowing(world, learned, &Ledger::default(), Authority::This)
+fn assign_from_empty_ledger(manifests: &Manifests, dynamic_addresses: Value) -> Assignment {
+    assign_with_dynamic_addresses(
+        manifests,
+        dynamic_addresses,
+        &Ledger::default(),
+        Allocator::Standalone,
+    )
 }
 
-fn prefixes(all: &[&str]) -> Value {
-    json!({"prefixes": {"eth0": all}})
+fn prefixes_json(prefixes: &[&str]) -> Value {
+    json!({"prefixes": {"eth0": prefixes}})
 }
 
 #[test]
-fn a_new_prefix_changes_no_suffix_and_the_old_one_is_served_on() {
-    let world = world("prefix-from", "::100-::1ff").service("web");
-    let none = fresh(&world, prefixes(&[]));
-    assert!(has(&none, "web").contains("eth0"));
-    let world = world
-        .service("aaa")
-        .service_with("dns", "", ", loadBalancerIP: '::153'");
-    let both = prefixes(&["3fff:2::", "3fff:1::"]);
-    let now = knowing(&world, both, &none.ledger, Authority::This);
-    let all = ["web", "aaa", "dns"].map(|it| has(&now, it));
-    assert_eq!(all, ["3fff:2::100", "3fff:2::101", "3fff:2::153"]);
-    let subjects = election::subjects(&now.desired);
-    let old = &subjects[&"3fff:1::100".parse().unwrap()];
-    assert_eq!(
-        (old.addresses.len(), &old.advertised),
-        (2, &Advertised::By(vec![]))
+fn new_prefix_keeps_suffixes_and_the_old_prefix_is_still_served() {
+    let manifests = annotated_pool_manifests("prefix-from", "::100-::1ff").with_service("web");
+    let without_prefix = assign_from_empty_ledger(&manifests, prefixes_json(&[]));
+    assert!(addresses_or_error(&without_prefix, "web").contains("eth0"));
+    let manifests =
+        manifests
+            .with_service("aaa")
+            .with_custom_service("dns", "", ", loadBalancerIP: '::153'");
+    let both = prefixes_json(&["3fff:2::", "3fff:1::"]);
+    let assigned = assign_with_dynamic_addresses(
+        &manifests,
+        both,
+        &without_prefix.ledger,
+        Allocator::Standalone,
     );
-    assert_eq!(old.key.to_string(), "::100", "the same node is elected");
-    let pool = &usage(&now)[0];
+    let all = ["web", "aaa", "dns"].map(|service| addresses_or_error(&assigned, service));
+    assert_eq!(all, ["3fff:2::100", "3fff:2::101", "3fff:2::153"]);
+    let vip_groups = election::vip_groups(&assigned.desired);
+    let old = &vip_groups[&"3fff:1::100".parse().unwrap()];
+    assert_eq!(
+        (old.addresses.len(), &old.scope),
+        (2, &AnnounceScope::SelectedBy(vec![]))
+    );
+    assert_eq!(
+        old.election_key.to_string(),
+        "::100",
+        "the same node is elected"
+    );
+    let pool = &pool_usage(&assigned)[0];
     assert_eq!(
         (pool.size.v6, pool.in_use.v6, pool.deprecated.len()),
         (256, 3, 3)
@@ -59,89 +79,123 @@ fn a_new_prefix_changes_no_suffix_and_the_old_one_is_served_on() {
 }
 
 #[test]
-fn the_status_keeps_the_suffix_for_a_controller_that_starts() {
-    let world = with_status(world("prefix-from", "::100-::1ff"), "3fff:1::142");
-    for by in [Authority::This, Authority::Source] {
-        for (all, expected) in [(&[][..], "3fff:1::142"), (&["3fff:2::"], "3fff:2::142")] {
-            let now = knowing(&world, prefixes(all), &Ledger::default(), by);
-            assert_eq!(has(&now, "web"), expected);
+fn restarted_controller_recovers_the_suffix_from_the_service_status() {
+    let manifests = with_service_status(
+        annotated_pool_manifests("prefix-from", "::100-::1ff"),
+        "3fff:1::142",
+    );
+    for allocator in [Allocator::Standalone, Allocator::ServiceStatus] {
+        for (known_prefixes, expected) in [(&[][..], "3fff:1::142"), (&["3fff:2::"], "3fff:2::142")]
+        {
+            let assigned = assign_with_dynamic_addresses(
+                &manifests,
+                prefixes_json(known_prefixes),
+                &Ledger::default(),
+                allocator,
+            );
+            assert_eq!(addresses_or_error(&assigned, "web"), expected);
         }
     }
 }
 
 #[test]
-fn a_suffix_takes_no_address_of_a_host_or_of_a_fixed_pool() {
-    let world = world("prefix-from", "::100-::1ff").service("web");
-    let mut desired = world.desired();
-    desired.learned = serde_json::from_value(prefixes(&["3fff:1::"])).unwrap();
-    desired.hosts.insert("3fff:1::100".parse().unwrap());
+fn suffix_allocation_avoids_host_addresses_and_static_pools() {
+    let manifests = annotated_pool_manifests("prefix-from", "::100-::1ff").with_service("web");
+    let mut desired = manifests.to_desired();
+    desired.dynamic_addresses = serde_json::from_value(prefixes_json(&["3fff:1::"])).unwrap();
     desired
-        .unusable
+        .host_addresses
+        .insert("3fff:1::100".parse().unwrap());
+    desired
+        .unusable_addresses
         .insert("3fff:1::101".parse().unwrap(), String::new());
-    let now = assign(&desired, &Ledger::default(), Authority::This);
-    assert_eq!(has(&now, "web"), "3fff:1::102");
-    let world = world.pool("other", "addresses: ['3fff:1::/112']");
-    assert!(has(&fresh(&world, prefixes(&["3fff:1::"])), "web").contains("overlap"));
+    let assigned = assign(&desired, &Ledger::default(), Allocator::Standalone);
+    assert_eq!(addresses_or_error(&assigned, "web"), "3fff:1::102");
+    let manifests = manifests.with_pool("other", "addresses: ['3fff:1::/112']");
+    assert!(
+        addresses_or_error(
+            &assign_from_empty_ledger(&manifests, prefixes_json(&["3fff:1::"])),
+            "web"
+        )
+        .contains("overlap")
+    );
 }
 
 #[test]
-fn a_service_has_the_address_of_its_lease_and_no_other() {
-    let world = with_status(world("dhcp", "10.0.0.0/24"), "10.0.0.7");
-    let lease = |it: Value| json!({"leases": {"home/default/web": it}});
-    let first = fresh(&world, json!({}));
-    assert_eq!(has(&first, "web"), "10.0.0.7", "nothing is known yet");
+fn service_in_a_dhcp_pool_gets_only_its_leased_address() {
+    let manifests =
+        with_service_status(annotated_pool_manifests("dhcp", "10.0.0.0/24"), "10.0.0.7");
+    let lease = |outcome: Value| json!({"leases": {"home/default/web": outcome}});
+    let first = assign_from_empty_ledger(&manifests, json!({}));
     assert_eq!(
-        lessees(&first)["home/default/web"].wish,
+        addresses_or_error(&first, "web"),
+        "10.0.0.7",
+        "the status address stays while the lease is unknown"
+    );
+    assert_eq!(
+        required_dhcp_clients(&first)["home/default/web"].requested_ip,
         Some([10, 0, 0, 7].into())
     );
-    for (outcome, by, expected) in [
-        (json!({"Err": "now"}), Authority::Other("nuc01"), "waiting"),
-        (json!({"Ok": "10.0.0.9"}), Authority::This, "10.0.0.9"),
+    for (outcome, allocator, expected) in [
+        (
+            json!({"Err": "now"}),
+            Allocator::OtherNode("nuc01"),
+            "waiting",
+        ),
+        (json!({"Ok": "10.0.0.9"}), Allocator::Standalone, "10.0.0.9"),
         (
             json!({"Ok": "10.0.0.9"}),
-            Authority::Source,
+            Allocator::ServiceStatus,
             "the DHCP server gives",
         ),
         (
             json!({"Err": "now"}),
-            Authority::This,
+            Allocator::Standalone,
             "it has no lease now",
         ),
         (
             json!({"Err": "now"}),
-            Authority::Source,
+            Allocator::ServiceStatus,
             "it has no lease now",
         ),
     ] {
-        let now = knowing(&world, lease(outcome), &first.ledger, by);
+        let assigned =
+            assign_with_dynamic_addresses(&manifests, lease(outcome), &first.ledger, allocator);
         assert!(
-            has(&now, "web").starts_with(expected),
+            addresses_or_error(&assigned, "web").starts_with(expected),
             "{}",
-            has(&now, "web")
+            addresses_or_error(&assigned, "web")
         );
-        assert_eq!(lessees(&now).len(), 1);
+        assert_eq!(required_dhcp_clients(&assigned).len(), 1);
     }
 }
 
 #[test]
-fn only_services_that_need_a_lease_have_a_client_and_sharers_have_one() {
-    let world = world("dhcp", "10.0.0.0/24")
-        .pool("later", "addresses: [10.1.0.0/24, 'fd00::/120']")
-        .service("web")
-        .service_with("fixed", &asking("later"), "")
-        .service_with("six", "", ", ipFamilies: [IPv6]")
-        .service_with("tcp", &sharing("dns"), "")
-        .service_with("udp", &sharing("dns"), ", ports: [{port: 53}]");
-    let now = fresh(&world, json!({"leases": {"home:dns": {"Ok": "10.0.0.9"}}}));
-    let clients: Vec<_> = lessees(&now).into_keys().collect();
+fn dhcp_clients_exist_only_where_needed_and_one_per_sharing_key() {
+    let manifests = annotated_pool_manifests("dhcp", "10.0.0.0/24")
+        .with_pool("later", "addresses: [10.1.0.0/24, 'fd00::/120']")
+        .with_service("web")
+        .with_custom_service("fixed", &pool_annotation("later"), "")
+        .with_custom_service("six", "", ", ipFamilies: [IPv6]")
+        .with_custom_service("tcp", &sharing_key_annotation("dns"), "")
+        .with_custom_service(
+            "udp",
+            &sharing_key_annotation("dns"),
+            ", ports: [{port: 53}]",
+        );
+    let assigned = assign_from_empty_ledger(
+        &manifests,
+        json!({"leases": {"home:dns": {"Ok": "10.0.0.9"}}}),
+    );
+    let clients: Vec<_> = required_dhcp_clients(&assigned).into_keys().collect();
     assert_eq!(clients, ["home/default/web", "home:dns"]);
-    let all = ["fixed", "six", "tcp", "udp"].map(|it| has(&now, it));
+    let all = ["fixed", "six", "tcp", "udp"].map(|service| addresses_or_error(&assigned, service));
     assert_eq!(all, ["10.1.0.0", "fd00::", "10.0.0.9", "10.0.0.9"]);
-    assert!(has(&now, "web").starts_with("waiting"));
+    assert!(addresses_or_error(&assigned, "web").starts_with("waiting"));
 }
 
 #[test]
-fn a_pool_whose_annotation_cannot_work_is_refused() {
+fn pool_with_an_invalid_prefix_or_dhcp_annotation_is_rejected() {
     for (annotation, addresses, expected) in [
         ("prefix-from", "fd00::/120", "::100-::1ff"),
         ("prefix-from", "::1:0:0:0-1::", "64 bits"),
@@ -152,7 +206,11 @@ fn a_pool_whose_annotation_cannot_work_is_refused() {
             "not the name of an interface",
         ),
     ] {
-        let error = manifest::parse("a.yaml", &world(annotation, addresses).0[0]).unwrap_err();
+        let error = manifest::parse(
+            "a.yaml",
+            &annotated_pool_manifests(annotation, addresses).0[0],
+        )
+        .unwrap_err();
         assert!(error.to_string().contains(expected), "{error}");
     }
 }

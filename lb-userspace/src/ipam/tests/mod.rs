@@ -1,67 +1,69 @@
-//! Worlds of manifests, and who has which address in them.
+//! Helpers for the allocation tests, which build manifests and check the resulting addresses.
 
 mod choice;
 mod dynamic_pools;
 mod rules;
 mod stability;
 
-use lb_model::{BalancerName, Desired};
+use lb_model::{DesiredState, LoadBalancerName};
 use lb_source::manifest;
 
-use super::{Assignment, Authority, Ledger, assign};
+use super::{Allocator, Assignment, Ledger, assign};
 
-/// Manifests in one text, a line an object.
+/// A builder for test manifests, with one YAML document for each object.
 #[derive(Clone, Default)]
-struct World(Vec<String>);
+struct Manifests(Vec<String>);
 
-impl World {
-    fn with(mut self, object: String) -> Self {
+impl Manifests {
+    fn with_object(mut self, object: String) -> Self {
         self.0.push(object);
         self
     }
 
-    fn pool(self, name: &str, spec: &str) -> Self {
-        self.with(format!(
+    fn with_pool(self, name: &str, spec: &str) -> Self {
+        self.with_object(format!(
             "apiVersion: metallb.io/v1beta1\nkind: IPAddressPool\nmetadata: {{name: {name}, \
              namespace: metallb-system}}\nspec: {{{spec}}}\n"
         ))
     }
 
-    fn service(self, name: &str) -> Self {
-        self.service_with(name, "", "")
+    fn with_service(self, name: &str) -> Self {
+        self.with_custom_service(name, "", "")
     }
 
-    /// `spec` follows a comma.
-    fn service_with(self, name: &str, metadata: &str, spec: &str) -> Self {
+    /// Adds a LoadBalancer Service with extra YAML fields. `metadata` and `spec` must be empty or
+    /// start with a comma.
+    fn with_custom_service(self, name: &str, metadata: &str, spec: &str) -> Self {
         let ports = match spec.contains("ports:") {
             true => "",
             false => ", ports: [{port: 80}]",
         };
-        self.with(format!(
+        self.with_object(format!(
             "apiVersion: v1\nkind: Service\nmetadata: {{name: {name}{metadata}}}\n\
              spec: {{type: LoadBalancer{ports}{spec}}}\n"
         ))
     }
 
-    fn without(mut self, name: &str) -> Self {
-        self.0.retain(|it| !it.contains(&format!("{{name: {name}")));
+    fn without_object(mut self, name: &str) -> Self {
+        self.0
+            .retain(|object| !object.contains(&format!("{{name: {name}")));
         self
     }
 
-    fn desired(&self) -> Desired {
+    fn to_desired(&self) -> DesiredState {
         let loaded = manifest::parse("world.yaml", &self.0.join("---\n"));
         loaded.unwrap_or_else(|error| panic!("{error}")).desired
     }
 
     fn assign(&self, ledger: &Ledger) -> Assignment {
-        self.assign_by(ledger, Authority::This)
+        self.assign_with_allocator(ledger, Allocator::Standalone)
     }
 
-    fn assign_by(&self, ledger: &Ledger, authority: Authority<'_>) -> Assignment {
-        let desired = self.desired();
-        let assignment = assign(&desired, ledger, authority);
-        if authority == Authority::This {
-            let again = assign(&desired, &assignment.ledger, authority);
+    fn assign_with_allocator(&self, ledger: &Ledger, allocator: Allocator<'_>) -> Assignment {
+        let desired = self.to_desired();
+        let assignment = assign(&desired, ledger, allocator);
+        if allocator == Allocator::Standalone {
+            let again = assign(&desired, &assignment.ledger, allocator);
             assert_eq!(
                 again.ledger, assignment.ledger,
                 "a second run changes nothing"
@@ -73,31 +75,32 @@ impl World {
     }
 }
 
-/// A world with the pool of the tutorials.
-fn tutorial() -> World {
-    World::default().pool("first", "addresses: [192.168.56.11-192.168.56.13]")
+/// Returns manifests with the tutorials' pool, 192.168.56.11 to 192.168.56.13.
+fn tutorial_manifests() -> Manifests {
+    Manifests::default().with_pool("first", "addresses: [192.168.56.11-192.168.56.13]")
 }
 
-fn name(text: &str) -> BalancerName {
-    BalancerName(format!("default/{text}"))
+fn default_namespace_name(text: &str) -> LoadBalancerName {
+    LoadBalancerName(format!("default/{text}"))
 }
 
-/// What a service has, with a space between; or why it has nothing.
-fn has(assignment: &Assignment, service: &str) -> String {
-    let name = name(service);
+/// Returns a Service's addresses separated by spaces, or its allocation error message if it has
+/// none.
+fn addresses_or_error(assignment: &Assignment, service: &str) -> String {
+    let name = default_namespace_name(service);
     match assignment.addresses.get(&name) {
         Some(addresses) => {
-            let all: Vec<_> = addresses.iter().map(ToString::to_string).collect();
-            all.join(" ")
+            let texts: Vec<_> = addresses.iter().map(ToString::to_string).collect();
+            texts.join(" ")
         }
-        None => assignment.refused[&name].to_string(),
+        None => assignment.errors[&name].to_string(),
     }
 }
 
-fn sharing(key: &str) -> String {
+fn sharing_key_annotation(key: &str) -> String {
     format!(", annotations: {{metallb.io/allow-shared-ip: {key}}}")
 }
 
-fn asking(pool: &str) -> String {
+fn pool_annotation(pool: &str) -> String {
     format!(", annotations: {{metallb.io/address-pool: {pool}}}")
 }

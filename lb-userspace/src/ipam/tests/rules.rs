@@ -1,30 +1,33 @@
-//! Who may have what.
+//! Tests of the rules that determine which addresses a Service may use.
 
 use std::net::IpAddr;
 
-use lb_model::BalancerName;
+use lb_model::LoadBalancerName;
 
-use super::{World, asking, has, name, sharing, tutorial};
-use crate::ipam::{Authority, Ledger, Refusal, usage};
+use super::{
+    Manifests, addresses_or_error, default_namespace_name, pool_annotation, sharing_key_annotation,
+    tutorial_manifests,
+};
+use crate::ipam::{AllocationError, Allocator, Ledger, pool_usage};
 
 #[test]
-fn a_requested_address_is_honoured_before_others_choose_or_refused_with_the_reason() {
+fn requested_addresses_take_precedence_and_invalid_requests_get_a_reason() {
     let ip = |ip: &str| format!(", loadBalancerIP: {ip}");
-    let world = tutorial()
-        .pool(
+    let manifests = tutorial_manifests()
+        .with_pool(
             "more",
             "addresses: [10.0.0.0/24], autoAssign: false, avoidBuggyIPs: true",
         )
-        .service("a")
-        .service_with("b", "", &ip("192.168.56.11"))
-        .service_with("c", "", &ip("192.168.56.11"))
-        .service_with("d", "", &ip("192.168.57.1"))
-        .service_with("e", "", &ip("10.0.0.255"))
-        .service_with("f", &asking("first"), &ip("10.0.0.7"))
-        .service_with("g", &asking("more"), "")
-        .service_with("h", &asking("most"), "")
-        .service_with("i", "", &ip("10.0.0.7"));
-    let assigned = world.assign(&Ledger::default());
+        .with_service("a")
+        .with_custom_service("b", "", &ip("192.168.56.11"))
+        .with_custom_service("c", "", &ip("192.168.56.11"))
+        .with_custom_service("d", "", &ip("192.168.57.1"))
+        .with_custom_service("e", "", &ip("10.0.0.255"))
+        .with_custom_service("f", &pool_annotation("first"), &ip("10.0.0.7"))
+        .with_custom_service("g", &pool_annotation("more"), "")
+        .with_custom_service("h", &pool_annotation("most"), "")
+        .with_custom_service("i", "", &ip("10.0.0.7"));
+    let assigned = manifests.assign(&Ledger::default());
     for (service, expected) in [
         ("a", "192.168.56.12"),
         ("b", "192.168.56.11"),
@@ -53,173 +56,196 @@ fn a_requested_address_is_honoured_before_others_choose_or_refused_with_the_reas
         ),
         ("i", "10.0.0.7"),
     ] {
-        assert_eq!(has(&assigned, service), expected, "{service}");
+        assert_eq!(
+            addresses_or_error(&assigned, service),
+            expected,
+            "{service}"
+        );
     }
 }
 
 #[test]
-fn pools_for_somebody_come_first_by_priority_and_are_for_nobody_else() {
-    let world = World::default()
-        .pool("a-open", "addresses: [10.0.0.0/24]")
-        .pool(
+fn restricted_pools_are_used_in_priority_order_and_exclude_other_services() {
+    let manifests = Manifests::default()
+        .with_pool("a-open", "addresses: [10.0.0.0/24]")
+        .with_pool(
             "b-last",
             "addresses: [10.0.1.1/32], serviceAllocation: {namespaces: [shop]}",
         )
-        .pool(
+        .with_pool(
             "c-second",
             "addresses: [10.0.2.1/32], serviceAllocation: {priority: 20, namespaceSelectors: \
              [{matchLabels: {team: a}}]}",
         )
-        .pool(
+        .with_pool(
             "d-first",
             "addresses: [10.0.3.1/32], serviceAllocation: {priority: 10, namespaces: [shop], \
              serviceSelectors: [{matchLabels: {app: web}}]}",
         )
-        .with(
+        .with_object(
             "apiVersion: v1\nkind: Namespace\nmetadata: {name: shop, labels: {team: a}}\n".into(),
         );
     let shop = ", namespace: shop, labels: {app: web}";
-    let mut world = world
-        .service("else")
-        .service_with("asks", &asking("d-first"), "")
-        .service_with("ip", "", ", loadBalancerIP: 10.0.3.1");
+    let mut manifests = manifests
+        .with_service("else")
+        .with_custom_service("asks", &pool_annotation("d-first"), "")
+        .with_custom_service("ip", "", ", loadBalancerIP: 10.0.3.1");
     for service in ["s1", "s2", "s3", "s4"] {
-        world = world.service_with(service, shop, "");
+        manifests = manifests.with_custom_service(service, shop, "");
     }
-    let assigned = world.assign(&Ledger::default());
-    let of = |service: &str| {
-        let all = &assigned.addresses[&BalancerName(format!("shop/{service}"))];
+    let assigned = manifests.assign(&Ledger::default());
+    let addresses_of = |service: &str| {
+        let all = &assigned.addresses[&LoadBalancerName(format!("shop/{service}"))];
         all.iter().map(ToString::to_string).collect::<String>()
     };
     assert_eq!(
-        ["s1", "s2", "s3", "s4"].map(of),
+        ["s1", "s2", "s3", "s4"].map(addresses_of),
         ["10.0.3.1", "10.0.2.1", "10.0.1.1", "10.0.0.1"]
     );
-    assert_eq!(has(&assigned, "else"), "10.0.0.0");
-    let not_for_it = "the serviceAllocation of pool d-first excludes it; \
+    assert_eq!(addresses_or_error(&assigned, "else"), "10.0.0.0");
+    let excluded = "the serviceAllocation of pool d-first excludes it; \
                       request another pool, or change the serviceAllocation";
-    assert_eq!(has(&assigned, "asks"), not_for_it);
-    assert_eq!(has(&assigned, "ip"), not_for_it);
+    assert_eq!(addresses_or_error(&assigned, "asks"), excluded);
+    assert_eq!(addresses_or_error(&assigned, "ip"), excluded);
 }
 
 #[test]
-fn without_a_pool_that_gives_unasked_the_way_to_ask_is_told() {
-    let world = World::default().pool("shy", "addresses: [10.0.0.0/24], autoAssign: false");
-    let assigned = world.service("a").assign(&Ledger::default());
-    assert!(has(&assigned, "a").contains("metallb.io/address-pool"));
+fn error_names_the_pool_annotation_when_no_pool_has_auto_assign() {
+    let manifests =
+        Manifests::default().with_pool("shy", "addresses: [10.0.0.0/24], autoAssign: false");
+    let assigned = manifests.with_service("a").assign(&Ledger::default());
+    assert!(addresses_or_error(&assigned, "a").contains("metallb.io/address-pool"));
 }
 
 #[test]
-fn an_address_is_shared_by_equal_keys_other_ports_and_the_same_pods_only() {
+fn sharing_requires_the_same_key_distinct_ports_and_the_same_pods() {
     let port = |port: u16| format!(", ports: [{{port: {port}}}]");
     let local = |port: u16, app: &str| {
         format!(
             ", ports: [{{port: {port}}}], externalTrafficPolicy: Local, selector: {{app: {app}}}"
         )
     };
-    let world = World::default()
-        .pool("first", "addresses: [10.0.0.1-10.0.0.9]")
-        .service_with("a", &sharing("k"), &port(80))
-        .service_with("b", &sharing("k"), &port(443))
-        .service_with("c", &sharing("k"), &port(443))
-        .service_with("d", &sharing("other"), &port(25))
-        .service("e")
-        .service_with("f", &sharing("k"), ", ports: [{port: 80, protocol: UDP}]")
-        .service_with("g", &sharing("l"), &local(80, "web"))
-        .service_with("h", &sharing("l"), &local(81, "web"))
-        .service_with("i", &sharing("l"), &local(82, "api"));
-    let assigned = world.assign(&Ledger::default());
+    let manifests = Manifests::default()
+        .with_pool("first", "addresses: [10.0.0.1-10.0.0.9]")
+        .with_custom_service("a", &sharing_key_annotation("k"), &port(80))
+        .with_custom_service("b", &sharing_key_annotation("k"), &port(443))
+        .with_custom_service("c", &sharing_key_annotation("k"), &port(443))
+        .with_custom_service("d", &sharing_key_annotation("other"), &port(25))
+        .with_service("e")
+        .with_custom_service(
+            "f",
+            &sharing_key_annotation("k"),
+            ", ports: [{port: 80, protocol: UDP}]",
+        )
+        .with_custom_service("g", &sharing_key_annotation("l"), &local(80, "web"))
+        .with_custom_service("h", &sharing_key_annotation("l"), &local(81, "web"))
+        .with_custom_service("i", &sharing_key_annotation("l"), &local(82, "api"));
+    let assigned = manifests.assign(&Ledger::default());
     let all = ["a", "b", "c", "d", "e", "f", "g", "h", "i"];
     let last = |service| {
-        has(&assigned, service)
+        addresses_or_error(&assigned, service)
             .rsplit('.')
             .next()
             .map(str::to_owned)
     };
-    let got = all.map(|it| last(it).expect("an address"));
+    let got = all.map(|service| last(service).expect("an address"));
     assert_eq!(got, ["1", "1", "2", "3", "4", "1", "5", "5", "6"]);
 
-    // A key that changes: who came later has to go elsewhere.
-    let changed = world
-        .clone()
-        .without("b")
-        .service_with("b", &sharing("no"), &port(443));
+    // After its sharing key changes, the Service must move to another address.
+    let changed = manifests.clone().without_object("b").with_custom_service(
+        "b",
+        &sharing_key_annotation("no"),
+        &port(443),
+    );
     let changed = changed.assign(&assigned.ledger);
-    assert_eq!(has(&changed, "a"), "10.0.0.1");
-    assert_eq!(has(&changed, "b"), "10.0.0.7");
+    assert_eq!(addresses_or_error(&changed, "a"), "10.0.0.1");
+    assert_eq!(addresses_or_error(&changed, "b"), "10.0.0.7");
 }
 
 #[test]
-fn families_are_as_the_service_says() {
-    let world = World::default().pool("first", "addresses: [10.0.0.1-10.0.0.2, 'fd00::/64']");
+fn allocation_respects_ip_families_and_ip_family_policy() {
+    let manifests =
+        Manifests::default().with_pool("first", "addresses: [10.0.0.1-10.0.0.2, 'fd00::/64']");
     let policy = |policy: &str| format!(", ipFamilyPolicy: {policy}");
-    let world = world
-        .service("plain")
-        .service_with("v6", "", ", ipFamilies: [IPv6]")
-        .service_with("require", "", &policy("RequireDualStack"))
-        .service_with("prefer", "", &policy("PreferDualStack"))
-        .service_with("strict", "", &policy("RequireDualStack"))
-        .service_with(
+    let manifests = manifests
+        .with_service("plain")
+        .with_custom_service("v6", "", ", ipFamilies: [IPv6]")
+        .with_custom_service("require", "", &policy("RequireDualStack"))
+        .with_custom_service("prefer", "", &policy("PreferDualStack"))
+        .with_custom_service("strict", "", &policy("RequireDualStack"))
+        .with_custom_service(
             "one",
             "",
             &format!("{}, loadBalancerIP: fd00::5", policy("RequireDualStack")),
         );
-    let assigned = world.assign(&Ledger::default());
-    assert_eq!(has(&assigned, "plain"), "10.0.0.1");
+    let assigned = manifests.assign(&Ledger::default());
+    assert_eq!(addresses_or_error(&assigned, "plain"), "10.0.0.1");
     assert_eq!(
-        has(&assigned, "prefer"),
+        addresses_or_error(&assigned, "prefer"),
         "10.0.0.2 fd00::",
-        "the first by name of those"
+        "the first dual-stack Service in name order"
     );
-    assert_eq!(has(&assigned, "v6"), "fd00::1");
+    assert_eq!(addresses_or_error(&assigned, "v6"), "fd00::1");
     let exhausted = "no IPv4 and IPv6 address is left in pool first; \
                      add addresses, or remove Services that use them";
-    assert_eq!(has(&assigned, "require"), exhausted);
-    assert_eq!(has(&assigned, "strict"), exhausted);
+    assert_eq!(addresses_or_error(&assigned, "require"), exhausted);
+    assert_eq!(addresses_or_error(&assigned, "strict"), exhausted);
     assert_eq!(
-        has(&assigned, "one"),
+        addresses_or_error(&assigned, "one"),
         "it also needs an IPv4 address (RequireDualStack); request one of each family"
     );
 }
 
 #[test]
-fn external_and_cluster_ips_and_nodes_addresses_are_not_given_away_and_do_not_displace() {
-    let other = "apiVersion: v1\nkind: Service\nmetadata: {name: other}\nspec: {ports: [{port: 80}], \
+fn external_and_node_ips_are_not_allocated_and_do_not_evict_existing_allocations() {
+    let external_ip_service = "apiVersion: v1\nkind: Service\nmetadata: {name: other}\nspec: {ports: [{port: 80}], \
                  externalIPs: [192.168.56.11]}\n";
     let node = "apiVersion: v1\nkind: Node\nmetadata: {name: nuc01}\nstatus: {addresses: \
                 [{type: InternalIP, address: 192.168.56.12}]}\n";
-    let world = tutorial()
-        .with(other.to_owned())
-        .with(node.to_owned())
-        .service("a")
-        .service_with("b", "", ", loadBalancerIP: 192.168.56.11");
-    let assigned = world.assign(&Ledger::default());
-    assert_eq!(has(&assigned, "a"), "192.168.56.13");
+    let manifests = tutorial_manifests()
+        .with_object(external_ip_service.to_owned())
+        .with_object(node.to_owned())
+        .with_service("a")
+        .with_custom_service("b", "", ", loadBalancerIP: 192.168.56.11");
+    let assigned = manifests.assign(&Ledger::default());
+    assert_eq!(addresses_or_error(&assigned, "a"), "192.168.56.13");
     assert_eq!(
-        has(&assigned, "b"),
+        addresses_or_error(&assigned, "b"),
         "192.168.56.11:80/tcp is an external or cluster IP of default/other:80; \
          request another address"
     );
-    let pools = usage(&assigned);
+    let pools = pool_usage(&assigned);
     assert_eq!(
         (pools[0].size.v4, pools[0].in_use.v4, pools[0].free.v4),
         (3, 1, 0)
     );
 
-    // One that comes later has to yield.
-    let before = tutorial().service("a").assign(&Ledger::default());
-    let after = tutorial()
-        .service("a")
-        .with(other.to_owned())
+    // An external IP that is added later does not evict the existing allocation.
+    let before = tutorial_manifests()
+        .with_service("a")
+        .assign(&Ledger::default());
+    let after = tutorial_manifests()
+        .with_service("a")
+        .with_object(external_ip_service.to_owned())
         .assign(&before.ledger);
-    assert_eq!(has(&after, "a"), "192.168.56.11");
-    // Nor does whoever gives addresses out from now on, and knows what `a` says that it has alone.
-    let mut world = tutorial().service("a").with(other.to_owned());
-    world.0[1].push_str("status: {loadBalancer: {ingress: [{ip: 192.168.56.11}]}}\n");
-    assert_eq!(has(&world.assign(&Ledger::default()), "a"), "192.168.56.11");
-    let said: Vec<_> = after.displaced.iter().map(ToString::to_string).collect();
+    assert_eq!(addresses_or_error(&after, "a"), "192.168.56.11");
+    // A new allocator, which knows the address of `a` only from its status, does not evict it
+    // either.
+    let mut manifests = tutorial_manifests()
+        .with_service("a")
+        .with_object(external_ip_service.to_owned());
+    manifests.0[1].push_str("status: {loadBalancer: {ingress: [{ip: 192.168.56.11}]}}\n");
     assert_eq!(
-        said,
+        addresses_or_error(&manifests.assign(&Ledger::default()), "a"),
+        "192.168.56.11"
+    );
+    let messages: Vec<_> = after
+        .displaced_frontends
+        .iter()
+        .map(ToString::to_string)
+        .collect();
+    assert_eq!(
+        messages,
         [
             "default/other:80: its external or cluster IP 192.168.56.11:80/tcp is not served, because \
           another Service was given that address before; remove it, or give the other Service another \
@@ -235,50 +261,66 @@ fn external_and_cluster_ips_and_nodes_addresses_are_not_given_away_and_do_not_di
 }
 
 #[test]
-fn use_is_counted_by_family_and_shared_addresses_once() {
+fn pool_usage_is_counted_per_family_and_shared_addresses_count_once() {
     let port = |port: u16| format!(", ports: [{{port: {port}}}]");
-    let world = World::default()
-        .pool(
+    let manifests = Manifests::default()
+        .with_pool(
             "first",
             "addresses: [10.0.0.254-10.0.1.1, 'fd00::/64'], avoidBuggyIPs: true",
         )
-        .pool("second", "addresses: [10.1.0.0/30], autoAssign: false")
-        .service_with("a", &sharing("k"), &port(80))
-        .service_with("b", &sharing("k"), &port(81))
-        .service_with("c", "", ", ipFamilyPolicy: RequireDualStack");
-    let assigned = world.assign(&Ledger::default());
-    let pools = usage(&assigned);
+        .with_pool("second", "addresses: [10.1.0.0/30], autoAssign: false")
+        .with_custom_service("a", &sharing_key_annotation("k"), &port(80))
+        .with_custom_service("b", &sharing_key_annotation("k"), &port(81))
+        .with_custom_service("c", "", ", ipFamilyPolicy: RequireDualStack");
+    let assigned = manifests.assign(&Ledger::default());
+    let pools = pool_usage(&assigned);
     let first = &pools[0];
     assert_eq!((first.size.v4, first.size.v6), (2, u64::MAX));
     assert_eq!((first.in_use.v4, first.in_use.v6), (2, 1));
     assert_eq!((first.free.v4, first.free.v6), (0, u64::MAX));
     let shared: IpAddr = [10, 0, 0, 254].into();
-    assert_eq!(first.given[&shared], [name("a"), name("b")]);
-    assert_eq!(first.given[&IpAddr::from([10, 0, 1, 1])], [name("c")]);
+    assert_eq!(
+        first.allocations[&shared],
+        [default_namespace_name("a"), default_namespace_name("b")]
+    );
+    assert_eq!(
+        first.allocations[&IpAddr::from([10, 0, 1, 1])],
+        [default_namespace_name("c")]
+    );
     assert_eq!((pools[1].size.v4, pools[1].free.v4), (4, 4));
-    assert!(!pools[1].auto_assign && pools[1].given.is_empty());
+    assert!(!pools[1].auto_assign && pools[1].allocations.is_empty());
 }
 
-/// In a cluster nodes go by what Services say that they were given.
+/// In Kubernetes, agents use the addresses that the controller has written to the Services' status.
 #[test]
-fn what_the_source_says_counts_where_a_pool_has_it_and_nobody_else_does() {
+fn status_address_is_adopted_only_if_it_is_in_a_pool_and_not_in_use() {
     let status = |ip: &str| format!("}}\nstatus: {{loadBalancer: {{ingress: [{{ip: {ip}}}]}}");
-    let world = World::default()
-        .pool("lan", "addresses: [192.0.2.8-192.0.2.9]")
-        .service_with("a", "", &status("192.0.2.9"))
-        .service_with("b", "", &status("192.0.2.9"))
-        .service_with("of-a-node", "", &status("198.51.100.1"))
-        .service("waits");
-    let assignment = world.assign_by(&Ledger::default(), Authority::Source);
-    let has: Vec<_> = assignment
+    let manifests = Manifests::default()
+        .with_pool("lan", "addresses: [192.0.2.8-192.0.2.9]")
+        .with_custom_service("a", "", &status("192.0.2.9"))
+        .with_custom_service("b", "", &status("192.0.2.9"))
+        .with_custom_service("of-a-node", "", &status("198.51.100.1"))
+        .with_service("waits");
+    let assignment = manifests.assign_with_allocator(&Ledger::default(), Allocator::ServiceStatus);
+    let allocated: Vec<_> = assignment
         .addresses
         .keys()
-        .map(|it| it.0.as_str())
+        .map(|name| name.0.as_str())
         .collect();
-    assert_eq!(has, ["default/a"]);
-    let why = |name: &str| &assignment.refused[&BalancerName(format!("default/{name}"))];
-    assert!(matches!(why("b"), Refusal::Taken { .. }), "{}", why("b"));
-    assert!(matches!(why("of-a-node"), Refusal::NotInPool(_)));
-    assert!(matches!(why("waits"), Refusal::NotGiven));
+    assert_eq!(allocated, ["default/a"]);
+    let error_of = |name: &str| &assignment.errors[&LoadBalancerName(format!("default/{name}"))];
+    assert!(
+        matches!(error_of("b"), AllocationError::AddressInUse { .. }),
+        "{}",
+        error_of("b")
+    );
+    assert!(matches!(
+        error_of("of-a-node"),
+        AllocationError::NotInPool(_)
+    ));
+    assert!(matches!(
+        error_of("waits"),
+        AllocationError::NotAssignedByController
+    ));
     assert!(assignment.changes.is_empty() && assignment.ledger == Ledger::default());
 }

@@ -1,4 +1,5 @@
-//! Events of Services and routers, in the name of this node's agent.
+//! Publishes Kubernetes Events about Services, Gateways and BGPPeers on behalf of this node's
+//! agent.
 
 use k8s_openapi::api::core::v1::{ObjectReference, Service};
 use kube::{
@@ -6,37 +7,37 @@ use kube::{
     api::ListParams,
     runtime::events::{Event, EventType, Recorder, Reporter},
 };
-use lb_model::BalancerName;
+use lb_model::LoadBalancerName;
 use lb_source::{
     gateway::{self, types::Gateway},
     metallb::bgp::BgpPeer,
 };
 
-use super::WRITER;
+use super::FIELD_MANAGER;
 
-/// The longest note that an event takes, in characters of one octet or a few.
-const MOST_SAID: usize = 500;
+/// The maximum length of an Event's message, in characters. A character may take several bytes.
+const MAX_NOTE_CHARS: usize = 500;
 
-/// Writes them.
-pub(super) struct Events {
+/// Publishes Kubernetes Events with this node as the reporting instance.
+pub(super) struct EventPublisher {
     pub(super) client: Client,
     pub(super) node: String,
 }
 
-impl Events {
-    /// Tells of a Service or a Gateway, if it is there.
-    pub(super) async fn of_service(
+impl EventPublisher {
+    /// Publishes an Event about a Service or Gateway. Does nothing if the object no longer exists.
+    pub(super) async fn publish_for_service(
         &self,
-        name: &BalancerName,
+        name: &LoadBalancerName,
         type_: EventType,
         reason: &str,
         note: &str,
     ) -> kube::Result<()> {
-        if let Some((namespace, name)) = gateway::named(name) {
+        if let Some((namespace, name)) = gateway::parse_gateway_name(name) {
             let gateways = Api::<Gateway>::namespaced_with(self.client.clone(), namespace, &"v1");
             return match gateways.get_opt(name).await? {
-                Some(it) => {
-                    self.publish(&it.object_ref(&"v1"), type_, reason, note)
+                Some(found) => {
+                    self.publish(&found.object_ref(&"v1"), type_, reason, note)
                         .await
                 }
                 None => Ok(()),
@@ -48,49 +49,50 @@ impl Events {
         let services: Api<Service> = Api::namespaced(self.client.clone(), namespace);
         match services.get_opt(service).await? {
             Some(service) => {
-                let about = service.object_ref(&());
-                self.publish(&about, type_, reason, note).await
+                let reference = service.object_ref(&());
+                self.publish(&reference, type_, reason, note).await
             }
             None => Ok(()),
         }
     }
 
-    /// Tells of the BGPPeer of this name, if there is one: others are from a ConfigMap.
-    pub(super) async fn of_router(
+    /// Publishes an Event about the BGPPeer called `name`. Does nothing for a peer from the legacy
+    /// ConfigMap, which has no such object.
+    pub(super) async fn publish_for_bgp_peer(
         &self,
         name: &str,
         type_: EventType,
         reason: &str,
         note: &str,
     ) -> kube::Result<()> {
-        let all: Api<BgpPeer> = Api::all(self.client.clone());
-        let named = ListParams::default().fields(&format!("metadata.name={name}"));
-        for router in all.list(&named).await? {
-            let about = router.object_ref(&());
-            self.publish(&about, type_, reason, note).await?;
+        let peers: Api<BgpPeer> = Api::all(self.client.clone());
+        let by_name = ListParams::default().fields(&format!("metadata.name={name}"));
+        for peer in peers.list(&by_name).await? {
+            let reference = peer.object_ref(&());
+            self.publish(&reference, type_, reason, note).await?;
         }
         Ok(())
     }
 
     async fn publish(
         &self,
-        about: &ObjectReference,
+        reference: &ObjectReference,
         type_: EventType,
         reason: &str,
         note: &str,
     ) -> kube::Result<()> {
         let reporter = Reporter {
-            controller: WRITER.to_owned(),
+            controller: FIELD_MANAGER.to_owned(),
             instance: Some(self.node.clone()),
         };
         let event = Event {
             type_,
             reason: reason.to_owned(),
-            note: Some(note.chars().take(MOST_SAID).collect()),
+            note: Some(note.chars().take(MAX_NOTE_CHARS).collect()),
             action: "Announce".to_owned(),
             secondary: None,
         };
         let recorder = Recorder::new(self.client.clone(), reporter);
-        recorder.publish(&event, about).await
+        recorder.publish(&event, reference).await
     }
 }

@@ -1,5 +1,5 @@
-//! Objects that say which Services a node announces, one for each: ServiceL2Status and
-//! ServiceBGPStatus.
+//! Maintains this node's ServiceL2Status and ServiceBGPStatus objects, one for each Service that it
+//! announces.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,213 +12,254 @@ use kube::{
     runtime::events::EventType,
 };
 use lb_common::hash;
-use lb_model::BalancerName;
-use lb_source::metallb::types::{Resource, ServiceBgpStatusSpec, ServiceL2StatusSpec, Spec};
+use lb_model::LoadBalancerName;
+use lb_source::metallb::types::{
+    MetalLbResource, ResourceSpec, ServiceBgpStatusSpec, ServiceL2StatusSpec,
+};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::{Announced, NAMESPACE, NODE, SERVICE, WRITER, events::Events};
-use crate::k8s::errors::{is_gone, is_refused};
+use super::{
+    AnnouncedServices, FIELD_MANAGER, NODE_LABEL, SERVICE_NAME_LABEL, SERVICE_NAMESPACE_LABEL,
+    events::EventPublisher,
+};
+use crate::k8s::errors::{is_forbidden_or_not_found, is_not_found};
 
-/// A kind of them.
-pub(super) trait Announcement: Spec + Clone + Debug + Default + DeserializeOwned {
-    /// What MetalLB's events call the way of announcing.
+/// The differences between the two kinds of status object, ServiceL2Status and ServiceBGPStatus.
+pub(super) trait StatusKind:
+    ResourceSpec + Clone + Debug + Default + DeserializeOwned
+{
+    /// The protocol's name in MetalLB's Events: `layer2` or `bgp`.
     const PROTOCOL: &'static str;
-    /// How the objects' names begin.
-    const PREFIX: &'static str;
-    /// Whether one node announces a Service, and no other.
-    const ALONE: bool;
-    /// The list that an object has beside node and Service.
-    const LIST: &'static str;
+    /// The prefix of the generated object names.
+    const NAME_PREFIX: &'static str;
+    /// Whether only one node at a time announces a Service with this protocol.
+    const SINGLE_ANNOUNCER: bool;
+    /// The status field that lists the interfaces or BGP peers.
+    const LIST_FIELD: &'static str;
 
-    /// An entry of the list.
-    fn entry(name: &str) -> Value;
-    /// The name that an entry has.
-    fn name(entry: &Value) -> Option<&str>;
+    /// Encodes an interface or peer name as an entry of the status list.
+    fn encode_list_entry(name: &str) -> Value;
+    /// Extracts the interface or peer name from an entry of the status list.
+    fn decode_list_entry(entry: &Value) -> Option<&str>;
 }
 
-impl Announcement for ServiceL2StatusSpec {
+impl StatusKind for ServiceL2StatusSpec {
     const PROTOCOL: &'static str = "layer2";
-    const PREFIX: &'static str = "l2";
-    const ALONE: bool = true;
-    const LIST: &'static str = "interfaces";
+    const NAME_PREFIX: &'static str = "l2";
+    const SINGLE_ANNOUNCER: bool = true;
+    const LIST_FIELD: &'static str = "interfaces";
 
-    fn entry(name: &str) -> Value {
+    fn encode_list_entry(name: &str) -> Value {
         json!({ "name": name })
     }
 
-    fn name(entry: &Value) -> Option<&str> {
+    fn decode_list_entry(entry: &Value) -> Option<&str> {
         entry.get("name")?.as_str()
     }
 }
 
-impl Announcement for ServiceBgpStatusSpec {
+impl StatusKind for ServiceBgpStatusSpec {
     const PROTOCOL: &'static str = "bgp";
-    const PREFIX: &'static str = "bgp";
-    const ALONE: bool = false;
-    const LIST: &'static str = "peers";
+    const NAME_PREFIX: &'static str = "bgp";
+    const SINGLE_ANNOUNCER: bool = false;
+    const LIST_FIELD: &'static str = "peers";
 
-    fn entry(name: &str) -> Value {
+    fn encode_list_entry(name: &str) -> Value {
         name.into()
     }
 
-    fn name(entry: &Value) -> Option<&str> {
+    fn decode_list_entry(entry: &Value) -> Option<&str> {
         entry.as_str()
     }
 }
 
-/// What objects say; of one whose status was never written nothing.
-type Told = BTreeMap<BalancerName, Option<BTreeSet<String>>>;
+/// The interfaces or BGP peers in each Service's status object. `None` if the object exists but its
+/// status was never written.
+type WrittenStatuses = BTreeMap<LoadBalancerName, Option<BTreeSet<String>>>;
 
-/// Those of a kind that this node writes.
-pub(super) struct Objects<S> {
-    pub(super) api: Api<Resource<S>>,
-    /// None where that is to be looked up: an earlier agent of this node may have told anything.
-    pub(super) told: Option<Told>,
-    /// Of which an event has told.
-    known: BTreeSet<BalancerName>,
+/// The status objects of one kind that this node maintains.
+pub(super) struct StatusObjects<S> {
+    pub(super) api: Api<MetalLbResource<S>>,
+    /// The cached contents of this node's objects. `None` if they must be listed first, for example
+    /// because an earlier agent may have written some.
+    pub(super) written: Option<WrittenStatuses>,
+    /// The Services for which a `nodeAssigned` Event has already been published.
+    event_published: BTreeSet<LoadBalancerName>,
 }
 
-impl<S: Announcement> Objects<S> {
-    pub(super) fn new(events: &Events) -> Self {
+impl<S: StatusKind> StatusObjects<S> {
+    pub(super) fn new(events: &EventPublisher) -> Self {
         Self {
             api: Api::default_namespaced(events.client.clone()),
-            told: None,
-            known: BTreeSet::new(),
+            written: None,
+            event_published: BTreeSet::new(),
         }
     }
 
-    /// Has them say this, and an event where a Service is new.
-    pub(super) async fn write(
+    /// Creates, updates and deletes this node's status objects to match `announced`. Publishes an
+    /// Event for each newly announced Service.
+    pub(super) async fn reconcile(
         &mut self,
-        announced: &Announced,
-        events: &Events,
+        announced: &AnnouncedServices,
+        events: &EventPublisher,
     ) -> kube::Result<()> {
-        let told = match self.told.take() {
-            Some(told) => told,
-            None => match self.earlier(&events.node).await {
-                Ok(earlier) => earlier,
-                // The kind is not installed.
-                Err(error) if is_gone(&error) => Told::new(),
-                // Roles of before the kind do not allow it, which is no trouble without a need.
-                Err(error) if is_refused(&error) && announced.is_empty() => Told::new(),
+        let written = match self.written.take() {
+            Some(written) => written,
+            None => match self.list_existing(&events.node).await {
+                Ok(existing) => existing,
+                // The CRD is not installed.
+                Err(error) if is_not_found(&error) => WrittenStatuses::new(),
+                // RBAC roles from before this kind existed forbid the list. That is harmless if
+                // there is nothing to write.
+                Err(error) if is_forbidden_or_not_found(&error) && announced.is_empty() => {
+                    WrittenStatuses::new()
+                }
                 Err(error) => return Err(error),
             },
         };
-        self.known.extend(told.keys().cloned());
-        self.known.retain(|it| announced.contains_key(it));
-        let (mut now, mut outcome) = (told.clone(), Ok(()));
-        let gone = told.keys().filter(|it| !announced.contains_key(*it));
-        for name in gone {
-            match self.delete(&object::<S>(&events.node, name)).await {
-                Ok(()) => drop(now.remove(name)),
+        self.event_published.extend(written.keys().cloned());
+        self.event_published
+            .retain(|name| announced.contains_key(name));
+        let (mut updated, mut outcome) = (written.clone(), Ok(()));
+        let withdrawn = written.keys().filter(|name| !announced.contains_key(*name));
+        for name in withdrawn {
+            match self
+                .delete(&status_object_name::<S>(&events.node, name))
+                .await
+            {
+                Ok(()) => drop(updated.remove(name)),
                 Err(error) => outcome = Err(error),
             }
         }
-        for (name, by) in announced {
-            if told.get(name).and_then(Option::as_ref) == Some(by) {
+        for (name, targets) in announced {
+            if written.get(name).and_then(Option::as_ref) == Some(targets) {
                 continue;
             }
-            match self.announce(name, by, events).await {
+            match self.report_announcement(name, targets, events).await {
                 Ok(()) => {
-                    self.known.insert(name.clone());
-                    now.insert(name.clone(), Some(by.clone()));
+                    self.event_published.insert(name.clone());
+                    updated.insert(name.clone(), Some(targets.clone()));
                 }
                 Err(error) => outcome = Err(error),
             }
         }
-        self.told = Some(now);
+        self.written = Some(updated);
         outcome
     }
 
-    /// What the objects of this node say, which an earlier agent may have written.
-    async fn earlier(&self, node: &str) -> kube::Result<Told> {
-        let ours = ListParams::default().labels(&format!("{NODE}={node}"));
-        let objects = self.api.list(&ours).await?;
-        let told = objects.items.into_iter().filter_map(|it| {
-            let labels = it.metadata.labels?;
-            let (namespace, service) = (labels.get(NAMESPACE)?, labels.get(SERVICE)?);
-            let names = it.status.map(|status| {
-                let entries = status.get(S::LIST).and_then(Value::as_array);
-                let names = entries.into_iter().flatten().filter_map(S::name);
+    /// Lists this node's existing status objects, including those that an earlier agent wrote.
+    async fn list_existing(&self, node: &str) -> kube::Result<WrittenStatuses> {
+        let on_this_node = ListParams::default().labels(&format!("{NODE_LABEL}={node}"));
+        let objects = self.api.list(&on_this_node).await?;
+        let written = objects.items.into_iter().filter_map(|status_object| {
+            let labels = status_object.metadata.labels?;
+            let (namespace, service) = (
+                labels.get(SERVICE_NAMESPACE_LABEL)?,
+                labels.get(SERVICE_NAME_LABEL)?,
+            );
+            let names = status_object.status.map(|status| {
+                let entries = status.get(S::LIST_FIELD).and_then(Value::as_array);
+                let names = entries
+                    .into_iter()
+                    .flatten()
+                    .filter_map(S::decode_list_entry);
                 names.map(str::to_owned).collect()
             });
-            Some((BalancerName(format!("{namespace}/{service}")), names))
+            Some((LoadBalancerName(format!("{namespace}/{service}")), names))
         });
-        Ok(told.collect())
+        Ok(written.collect())
     }
 
-    async fn announce(
+    async fn report_announcement(
         &self,
-        name: &BalancerName,
-        by: &BTreeSet<String>,
-        events: &Events,
+        name: &LoadBalancerName,
+        targets: &BTreeSet<String>,
+        events: &EventPublisher,
     ) -> kube::Result<()> {
         let node = &events.node;
-        // These kinds can name only Services.
-        if lb_source::gateway::named(name).is_none() {
-            self.record(name, by, node).await?;
+        // Status objects can refer only to Services, not to Gateways.
+        if lb_source::gateway::parse_gateway_name(name).is_none() {
+            self.apply_status_object(name, targets, node).await?;
         }
-        if self.known.contains(name) {
+        if self.event_published.contains(name) {
             return Ok(());
         }
         let protocol = S::PROTOCOL;
         let note = format!("announcing from node {node:?} with protocol {protocol:?}");
         let reason = "nodeAssigned";
         events
-            .of_service(name, EventType::Normal, reason, &note)
+            .publish_for_service(name, EventType::Normal, reason, &note)
             .await
     }
 
-    async fn record(
+    async fn apply_status_object(
         &self,
-        name: &BalancerName,
-        by: &BTreeSet<String>,
+        name: &LoadBalancerName,
+        targets: &BTreeSet<String>,
         node: &str,
     ) -> kube::Result<()> {
         let Some((namespace, service)) = name.0.split_once('/') else {
             return Ok(());
         };
-        let object = object::<S>(node, name);
-        let labels = json!({ NODE: node, SERVICE: service, NAMESPACE: namespace });
-        let (version, kind) = (Resource::<S>::api_version(&()), Resource::<S>::kind(&()));
-        let whole = Patch::Apply(json!({
+        let object = status_object_name::<S>(node, name);
+        let labels = json!({ NODE_LABEL: node, SERVICE_NAME_LABEL: service, SERVICE_NAMESPACE_LABEL: namespace });
+        let (version, kind) = (
+            MetalLbResource::<S>::api_version(&()),
+            MetalLbResource::<S>::kind(&()),
+        );
+        let patch = Patch::Apply(json!({
             "apiVersion": version,
             "kind": kind,
             "metadata": { "name": object, "labels": labels },
             "spec": {},
         }));
-        let entries: Vec<Value> = by.iter().map(|it| S::entry(it)).collect();
+        let entries: Vec<Value> = targets
+            .iter()
+            .map(|target| S::encode_list_entry(target))
+            .collect();
         let status = Patch::Apply(json!({
             "apiVersion": version,
             "kind": kind,
             "metadata": { "name": object },
             "status": {
                 "node": node, "serviceName": service, "serviceNamespace": namespace,
-                S::LIST: entries,
+                S::LIST_FIELD: entries,
             },
         }));
-        let params = PatchParams::apply(WRITER).force();
-        match self.api.patch(&object, &params, &whole).await {
+        let params = PatchParams::apply(FIELD_MANAGER).force();
+        match self.api.patch(&object, &params, &patch).await {
             Ok(_) => {
                 self.api.patch_status(&object, &params, &status).await?;
-                if S::ALONE {
-                    self.supersede(namespace, service, node).await?;
+                if S::SINGLE_ANNOUNCER {
+                    self.delete_objects_of_other_nodes(namespace, service, node)
+                        .await?;
                 }
             }
-            // The kind is not installed.
-            Err(error) if is_gone(&error) => {}
+            // The CRD is not installed.
+            Err(error) if is_not_found(&error) => {}
             Err(error) => return Err(error),
         }
         Ok(())
     }
 
-    /// Takes away what another node said of a Service: one that died cannot do so itself.
-    async fn supersede(&self, namespace: &str, service: &str, node: &str) -> kube::Result<()> {
-        let of = format!("{SERVICE}={service},{NAMESPACE}={namespace},{NODE}!={node}");
-        let others = self.api.list(&ListParams::default().labels(&of)).await?;
-        for other in others.items {
-            self.delete(&other.metadata.name.unwrap_or_default())
+    /// Deletes other nodes' status objects for a Service, because a node that has died cannot
+    /// delete its own.
+    async fn delete_objects_of_other_nodes(
+        &self,
+        namespace: &str,
+        service: &str,
+        node: &str,
+    ) -> kube::Result<()> {
+        let selector = format!(
+            "{SERVICE_NAME_LABEL}={service},{SERVICE_NAMESPACE_LABEL}={namespace},{NODE_LABEL}!={node}"
+        );
+        let stale_objects = self
+            .api
+            .list(&ListParams::default().labels(&selector))
+            .await?;
+        for stale in stale_objects.items {
+            self.delete(&stale.metadata.name.unwrap_or_default())
                 .await?;
         }
         Ok(())
@@ -226,14 +267,19 @@ impl<S: Announcement> Objects<S> {
 
     pub(super) async fn delete(&self, object: &str) -> kube::Result<()> {
         match self.api.delete(object, &DeleteParams::default()).await {
-            Err(error) if !is_gone(&error) => Err(error),
+            Err(error) if !is_not_found(&error) => Err(error),
             _ => Ok(()),
         }
     }
 }
 
-/// The name of a node's object for a Service.
-pub(super) fn object<S: Announcement>(node: &str, name: &BalancerName) -> String {
-    let of = format!("{node}/{}", name.0);
-    format!("{}-{:016x}", S::PREFIX, hash::bytes_hash(of.as_bytes(), 0))
+/// Returns the name of a node's status object for a Service: the kind's prefix and a hash of both
+/// names.
+pub(super) fn status_object_name<S: StatusKind>(node: &str, name: &LoadBalancerName) -> String {
+    let key = format!("{node}/{}", name.0);
+    format!(
+        "{}-{:016x}",
+        S::NAME_PREFIX,
+        hash::bytes_hash(key.as_bytes(), 0)
+    )
 }

@@ -1,11 +1,11 @@
-//! Numbers and states, as people say them.
+//! Formats numbers, durations and states as human-readable text.
 
 use crate::control::SourceStatus;
 
-/// Whether what is in force is what the source says.
-pub(crate) fn source_state(source: &SourceStatus) -> String {
-    match (source.current, source.age) {
-        (true, Some(age)) => format!("in force since {}", span(age)),
+/// Describes whether the source's configuration is applied or was rejected.
+pub(crate) fn format_source_state(source: &SourceStatus) -> String {
+    match (source.is_current, source.age_secs) {
+        (true, Some(age)) => format!("in force since {}", format_duration(age)),
         (false, Some(_)) => "REFUSED where there is a problem; the last valid version stays in \
                              force"
             .to_owned(),
@@ -13,14 +13,14 @@ pub(crate) fn source_state(source: &SourceStatus) -> String {
     }
 }
 
-/// `1 connection`, `2 connections`.
-pub(crate) fn counted(count: u64, what: &str) -> String {
+/// Formats a count with a singular or plural noun: `1 connection`, `2 connections`.
+pub(crate) fn format_count(count: u64, noun: &str) -> String {
     let plural = if count == 1 { "" } else { "s" };
-    format!("{count} {what}{plural}")
+    format!("{count} {noun}{plural}")
 }
 
-/// Seconds as people say them.
-pub(crate) fn span(seconds: u64) -> String {
+/// Formats a number of seconds in a single coarse unit: `45s`, `12m`, `3h` or `5d`.
+pub(crate) fn format_duration(seconds: u64) -> String {
     match seconds {
         0..120 => format!("{seconds}s"),
         120..7_200 => format!("{}m", seconds / 60),
@@ -29,15 +29,16 @@ pub(crate) fn span(seconds: u64) -> String {
     }
 }
 
-/// A number in at most five characters: `0`, `9.5`, `120`, `1.5k`, `98.1M`.
-pub(crate) fn short(value: f64) -> String {
+/// Formats a number in at most five characters, with an SI prefix: `0`, `9.5`, `120`, `1.5k`,
+/// `98.1M`.
+pub(crate) fn format_si(value: f64) -> String {
     if value == 0.0 {
         return "0".to_owned();
     }
     let mut value = value;
     let mut units = ["", "k", "M", "G", "T"].into_iter();
     let mut unit = units.next().unwrap_or_default();
-    // What would be rounded to 1000 has the next unit.
+    // A value that would round to 1000 moves to the next unit.
     while value >= 999.5
         && let Some(next) = units.next()
     {
@@ -53,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_short() {
+    fn numbers_are_formatted_in_five_characters_with_si_prefixes() {
         let cases = [
             (0.0, "0"),
             (0.25, "0.2"),
@@ -66,7 +67,7 @@ mod tests {
             (4.2e15, "4200T"),
         ];
         for (value, text) in cases {
-            assert_eq!(short(value), text, "{value}");
+            assert_eq!(format_si(value), text, "{value}");
         }
     }
 }

@@ -1,5 +1,5 @@
-//! What two answers of the agent say together: counters as rates, and who has which address
-//! for how long. `naru top` and the status page draw it.
+//! Derives display data from two consecutive samples of the agent: traffic rates, and how long each
+//! VIP has had its owner. `naru top` and the status page render this data.
 
 pub(crate) mod format;
 mod rates;
@@ -15,89 +15,95 @@ use std::{
 use lb_common::{Verdict, verdict::Fate};
 use lb_source::flags::Vip;
 
-use self::rates::rate;
+use self::rates::rate_per_second;
 pub(crate) use self::{
     rates::Rates,
-    sample::{STRANGE, Sample, Timed},
+    sample::{Sample, Timestamped, UNEXPECTED_REPLY},
 };
 use crate::control::{Service, VerdictCount};
 
-/// What there is to see.
-pub(crate) struct Picture {
-    /// The newest answer.
+/// The data that `naru top` and the status page display: the latest sample, and the rates since the
+/// previous sample.
+pub(crate) struct Dashboard {
+    /// The latest sample from the agent.
     pub(crate) sample: Sample,
-    /// Of each service, in their order.
-    pub(crate) services: Vec<Option<Rates>>,
-    /// Of each backend, in their order.
-    pub(crate) backends: Vec<Option<Rates>>,
-    /// Packets and bits of each verdict, in their order.
-    pub(crate) verdicts: Vec<Option<(f64, f64)>>,
-    /// Of all services together.
-    pub(crate) total: Option<Rates>,
-    /// Packets dropped.
-    pub(crate) drops: Option<f64>,
-    /// Addresses that services have, node ports aside, and those that are announced.
-    pub(crate) owners: BTreeMap<IpAddr, Held>,
+    /// The rates of each service, in the order of `sample.services`.
+    pub(crate) service_rates: Vec<Option<Rates>>,
+    /// The rates of each backend, in the order of `sample.backends`.
+    pub(crate) backend_rates: Vec<Option<Rates>>,
+    /// The packets and bits per second of each verdict, in the order of `sample.verdicts`.
+    pub(crate) verdict_rates: Vec<Option<(f64, f64)>>,
+    /// The sum of the rates of all services. `None` for the first sample.
+    pub(crate) total_rates: Option<Rates>,
+    /// Dropped packets per second. `None` for the first sample.
+    pub(crate) drop_rate: Option<f64>,
+    /// The owner of every VIP that a service uses or a node announces. Node port addresses are
+    /// excluded.
+    pub(crate) owners: BTreeMap<IpAddr, VipOwnership>,
 }
 
-/// Who announces an address.
+/// The node that announces a VIP, and since when.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Held {
-    /// The node; none: nobody.
+pub(crate) struct VipOwnership {
+    /// The name of the announcing node. `None` if no node announces the VIP.
     pub(crate) owner: Option<String>,
-    /// Since when that is known to be so.
+    /// The time of the first sample that showed this owner.
     pub(crate) since: Instant,
-    /// Whether it was seen to begin then.
-    pub(crate) seen: bool,
+    /// Whether the change of owner was observed at `since`. If false, the node may have owned the
+    /// VIP for longer.
+    pub(crate) change_observed: bool,
 }
 
-impl Picture {
-    /// What the answer says after the one before.
-    pub(crate) fn new(sample: Sample, before: Option<&Self>) -> Self {
-        let old = before.map(|it| &it.sample);
-        let services = rates(
+impl Dashboard {
+    /// Builds the dashboard from a new sample, computing rates against the `previous` dashboard if
+    /// there is one.
+    pub(crate) fn new(sample: Sample, previous: Option<&Self>) -> Self {
+        let old = previous.map(|dashboard| &dashboard.sample);
+        let service_rates = compute_rates(
             &sample.services,
-            old.map(|it| &it.services),
-            key,
-            |old, now, seconds| Rates::between(&old?.traffic, &now.traffic, seconds),
+            old.map(|sample| &sample.services),
+            service_key,
+            |old, current, seconds| Rates::between(&old?.traffic, &current.traffic, seconds),
         );
-        let backends = rates(
+        let backend_rates = compute_rates(
             &sample.backends,
-            old.map(|it| &it.backends),
-            |it| (it.service.clone(), it.id.clone()),
-            |old, now, seconds| Rates::between(&old?.traffic, &now.traffic, seconds),
+            old.map(|sample| &sample.backends),
+            |backend| (backend.service.clone(), backend.id.clone()),
+            |old, current, seconds| Rates::between(&old?.traffic, &current.traffic, seconds),
         );
-        let verdicts = rates(
+        let verdict_rates = compute_rates(
             &sample.verdicts,
-            old.map(|it| &it.verdicts),
-            |it| (it.hook.clone(), it.verdict.clone()),
-            // What was not listed had not happened yet.
-            |old, now, seconds| {
-                let (packets, bytes) = old.map_or((0, 0), |it| (it.packets, it.bytes));
-                let bits = 8.0 * rate(bytes, now.bytes, seconds)?;
-                Some((rate(packets, now.packets, seconds)?, bits))
+            old.map(|sample| &sample.verdicts),
+            |count| (count.hook.clone(), count.verdict.clone()),
+            // A verdict that is missing from the previous sample had a count of zero.
+            |old, current, seconds| {
+                let (packets, bytes) = old.map_or((0, 0), |count| (count.packets, count.bytes));
+                let bits = 8.0 * rate_per_second(bytes, current.bytes, seconds)?;
+                Some((rate_per_second(packets, current.packets, seconds)?, bits))
             },
         );
         let dropped = |(count, rate): (&VerdictCount, &Option<(f64, f64)>)| {
-            let drop = verdict(&count.verdict).is_some_and(|it| it.fate() == Fate::Drop);
-            rate.filter(|_| drop).map(|(packets, _)| packets)
+            let is_drop =
+                verdict_by_name(&count.verdict).is_some_and(|verdict| verdict.fate() == Fate::Drop);
+            rate.filter(|_| is_drop).map(|(packets, _)| packets)
         };
-        let counted = sample.verdicts.is.iter().zip(&verdicts);
+        let counts_with_rates = sample.verdicts.value.iter().zip(&verdict_rates);
         Self {
-            total: before.map(|_| Rates::sum(services.iter().flatten().copied())),
-            drops: before.map(|_| counted.filter_map(dropped).sum()),
-            owners: owners(&sample, before),
-            services,
-            backends,
-            verdicts,
+            total_rates: previous.map(|_| Rates::sum(service_rates.iter().flatten().copied())),
+            drop_rate: previous.map(|_| counts_with_rates.filter_map(dropped).sum()),
+            owners: track_owners(&sample, previous),
+            service_rates,
+            backend_rates,
+            verdict_rates,
             sample,
         }
     }
 
-    /// What may keep traffic from flowing, with the remedy.
+    /// Returns warnings about conditions that may disrupt traffic: lost nodes, missing interfaces,
+    /// and the agent's own warnings.
     pub(crate) fn warnings(&self) -> Vec<String> {
-        let status = &self.sample.status.is;
-        let lost = status.gossip.iter().flat_map(|it| &it.lost);
+        let status = &self.sample.status.value;
+        let lost = status.gossip.iter().flat_map(|gossip| &gossip.lost);
         let lost = lost.map(|name| {
             format!(
                 "node {name} does not answer; check its power and its cables, and run `naru status` \
@@ -112,60 +118,85 @@ impl Picture {
     }
 }
 
-/// The rate of each, by what the same one had counted before.
-fn rates<T, K: Hash + Eq, R>(
-    now: &Timed<Vec<T>>,
-    before: Option<&Timed<Vec<T>>>,
+/// Computes the rate of each item in `current` against the item with the same key in `previous`.
+fn compute_rates<T, K: Hash + Eq, R>(
+    current: &Timestamped<Vec<T>>,
+    previous: Option<&Timestamped<Vec<T>>>,
     key: impl Fn(&T) -> K,
     rate: impl Fn(Option<&T>, &T, f64) -> Option<R>,
 ) -> Vec<Option<R>> {
-    let Some(before) = before else {
-        return now.is.iter().map(|_| None).collect();
+    let Some(previous) = previous else {
+        return current.value.iter().map(|_| None).collect();
     };
-    let seconds = now.at.saturating_duration_since(before.at).as_secs_f64();
-    let old: HashMap<K, &T> = before.is.iter().map(|it| (key(it), it)).collect();
-    let of = |it| rate(old.get(&key(it)).copied(), it, seconds);
-    now.is.iter().map(of).collect()
+    let seconds = current
+        .received_at
+        .saturating_duration_since(previous.received_at)
+        .as_secs_f64();
+    let old: HashMap<K, &T> = previous
+        .value
+        .iter()
+        .map(|item| (key(item), item))
+        .collect();
+    let rate_of = |item| rate(old.get(&key(item)).copied(), item, seconds);
+    current.value.iter().map(rate_of).collect()
 }
 
-/// What tells a service port from all others. One may be listed twice, with other frontends.
-pub(crate) fn key(it: &Service) -> String {
-    let first = it.frontends.first().or(it.internal.first());
-    format!("{} {}", it.name, first.map_or("", String::as_str))
+/// Returns a unique key for a service port. It includes the first frontend, because a port can be
+/// listed twice with different frontends.
+pub(crate) fn service_key(service: &Service) -> String {
+    let first = service
+        .frontends
+        .first()
+        .or(service.internal_frontends.first());
+    format!("{} {}", service.name, first.map_or("", String::as_str))
 }
 
-/// The verdict of this name; none where the agent knows more of them than this command.
-pub(crate) fn verdict(name: &str) -> Option<Verdict> {
-    Verdict::ALL.iter().find(|it| it.name() == name).copied()
+/// Looks up a verdict by name. Returns `None` for a verdict that only a newer agent knows.
+pub(crate) fn verdict_by_name(name: &str) -> Option<Verdict> {
+    Verdict::ALL
+        .iter()
+        .find(|verdict| verdict.name() == name)
+        .copied()
 }
 
-/// Addresses that a service has, those aside where it is a node port.
-pub(crate) fn addresses(it: &Service) -> BTreeSet<IpAddr> {
-    let all = it.frontends.iter().filter_map(|it| it.parse::<Vip>().ok());
-    let own = all.filter(|Vip(frontend)| Some(frontend.addr.port()) != it.node_port);
-    own.map(|Vip(frontend)| frontend.addr.ip()).collect()
+/// Returns the VIPs of a service, excluding its node port frontends.
+pub(crate) fn service_vips(service: &Service) -> BTreeSet<IpAddr> {
+    let frontends = service
+        .frontends
+        .iter()
+        .filter_map(|frontend| frontend.parse::<Vip>().ok());
+    let vip_frontends =
+        frontends.filter(|Vip(frontend)| Some(frontend.addr.port()) != service.node_port);
+    vip_frontends
+        .map(|Vip(frontend)| frontend.addr.ip())
+        .collect()
 }
 
-fn owners(sample: &Sample, before: Option<&Picture>) -> BTreeMap<IpAddr, Held> {
-    let status = &sample.status.is;
+fn track_owners(sample: &Sample, previous: Option<&Dashboard>) -> BTreeMap<IpAddr, VipOwnership> {
+    let status = &sample.status.value;
     let mut owners: BTreeMap<IpAddr, Option<String>> = BTreeMap::new();
-    let served = sample.services.is.iter().flat_map(addresses);
+    let served = sample.services.value.iter().flat_map(service_vips);
     owners.extend(served.map(|ip| (ip, None)));
-    let here = status.announced.iter();
-    let here = here.filter(|it| it.state == "answering");
-    owners.extend(here.map(|it| (it.vip, Some(status.node.clone()))));
-    for (node, member) in status.gossip.iter().flat_map(|it| &it.members) {
-        owners.extend(member.announces.iter().map(|ip| (*ip, Some(node.clone()))));
+    let local_claims = status.announced.iter();
+    let local_claims = local_claims.filter(|claim| claim.state == "answering");
+    owners.extend(local_claims.map(|claim| (claim.vip, Some(status.node.clone()))));
+    for (node, member) in status.gossip.iter().flat_map(|gossip| &gossip.members) {
+        owners.extend(
+            member
+                .announced_vips
+                .iter()
+                .map(|ip| (*ip, Some(node.clone()))),
+        );
     }
-    let held = |(ip, owner): (IpAddr, Option<String>)| {
-        let known = before.and_then(|it| it.owners.get(&ip));
-        let same = known.filter(|it| it.owner == owner).cloned();
-        let held = same.unwrap_or(Held {
+    let with_history = |(ip, owner): (IpAddr, Option<String>)| {
+        let known = previous.and_then(|dashboard| dashboard.owners.get(&ip));
+        let unchanged = known.filter(|ownership| ownership.owner == owner).cloned();
+        let ownership = unchanged.unwrap_or(VipOwnership {
             owner,
-            since: sample.status.at,
-            seen: before.is_some(),
+            since: sample.status.received_at,
+            change_observed: previous.is_some(),
         });
-        (ip, held)
+        (ip, ownership)
     };
-    owners.into_iter().map(held).collect()
+    owners.into_iter().map(with_history).collect()
 }

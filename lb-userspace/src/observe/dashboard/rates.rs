@@ -1,51 +1,56 @@
-//! Rates: what counters did between two answers.
+//! Computes per-second rates from two readings of the traffic counters.
 
-use crate::control::Traffic;
+use crate::control::TrafficCounters;
 
-/// What went by, each in a second.
+/// Traffic rates of a service or a backend, per second.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct Rates {
-    /// Flows begun.
+    /// New flows per second.
     pub(crate) flows: f64,
-    /// Packets from clients.
+    /// Packets per second from clients.
     pub(crate) packets_in: f64,
-    /// Bits from clients.
+    /// Bits per second from clients.
     pub(crate) bits_in: f64,
-    /// Packets to clients.
+    /// Packets per second to clients.
     pub(crate) packets_out: f64,
-    /// Bits to clients.
+    /// Bits per second to clients.
     pub(crate) bits_out: f64,
 }
 
 impl Rates {
-    /// Of counters that were read so many seconds apart. None where one went down: it began
-    /// anew in between.
-    pub(crate) fn between(before: &Traffic, now: &Traffic, seconds: f64) -> Option<Self> {
+    /// Computes the rates from two counter readings taken `seconds` apart. Returns `None` if a
+    /// counter decreased, which means that it was reset.
+    pub(crate) fn between(
+        before: &TrafficCounters,
+        now: &TrafficCounters,
+        seconds: f64,
+    ) -> Option<Self> {
         Some(Self {
-            flows: rate(before.flows, now.flows, seconds)?,
-            packets_in: rate(before.packets_in, now.packets_in, seconds)?,
-            bits_in: 8.0 * rate(before.bytes_in, now.bytes_in, seconds)?,
-            packets_out: rate(before.packets_out, now.packets_out, seconds)?,
-            bits_out: 8.0 * rate(before.bytes_out, now.bytes_out, seconds)?,
+            flows: rate_per_second(before.flows, now.flows, seconds)?,
+            packets_in: rate_per_second(before.packets_in, now.packets_in, seconds)?,
+            bits_in: 8.0 * rate_per_second(before.bytes_in, now.bytes_in, seconds)?,
+            packets_out: rate_per_second(before.packets_out, now.packets_out, seconds)?,
+            bits_out: 8.0 * rate_per_second(before.bytes_out, now.bytes_out, seconds)?,
         })
     }
 
-    /// Of all together.
-    pub(crate) fn sum(all: impl Iterator<Item = Self>) -> Self {
-        all.fold(Self::default(), |sum, it| Self {
-            flows: sum.flows + it.flows,
-            packets_in: sum.packets_in + it.packets_in,
-            bits_in: sum.bits_in + it.bits_in,
-            packets_out: sum.packets_out + it.packets_out,
-            bits_out: sum.bits_out + it.bits_out,
+    /// Returns the sum of the given rates.
+    pub(crate) fn sum(rates: impl Iterator<Item = Self>) -> Self {
+        rates.fold(Self::default(), |sum, rates| Self {
+            flows: sum.flows + rates.flows,
+            packets_in: sum.packets_in + rates.packets_in,
+            bits_in: sum.bits_in + rates.bits_in,
+            packets_out: sum.packets_out + rates.packets_out,
+            bits_out: sum.bits_out + rates.bits_out,
         })
     }
 }
 
-/// What a counter grew by in a second. None where it went down, or no time went by.
-pub(crate) fn rate(before: u64, now: u64, seconds: f64) -> Option<f64> {
-    let grown = now.checked_sub(before)?;
-    (seconds > 0.0).then(|| grown as f64 / seconds)
+/// Returns a counter's increase per second, or `None` if the counter decreased or no time has
+/// passed.
+pub(crate) fn rate_per_second(before: u64, now: u64, seconds: f64) -> Option<f64> {
+    let increase = now.checked_sub(before)?;
+    (seconds > 0.0).then(|| increase as f64 / seconds)
 }
 
 #[cfg(test)]
@@ -53,40 +58,41 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rates_go_by_the_time_that_passed() {
-        let at = |n: u64| Traffic {
+    fn rates_are_counter_increases_divided_by_the_elapsed_time() {
+        let counters = |n: u64| TrafficCounters {
             packets_in: 10 * n,
             bytes_in: 1000 * n,
             packets_out: 20 * n,
             bytes_out: 5000 * n,
             flows: n,
         };
-        let rates = Rates::between(&at(1), &at(5), 2.0).expect("grown");
-        let wanted = Rates {
+        let rates =
+            Rates::between(&counters(1), &counters(5), 2.0).expect("the counters increased");
+        let expected = Rates {
             flows: 2.0,
             packets_in: 20.0,
             bits_in: 16_000.0,
             packets_out: 40.0,
             bits_out: 80_000.0,
         };
-        assert_eq!(rates, wanted);
+        assert_eq!(rates, expected);
         assert_eq!(Rates::sum([rates, rates].into_iter()).flows, 4.0);
     }
 
     #[test]
-    fn what_began_anew_has_no_rate() {
-        let before = Traffic {
+    fn rate_is_none_after_a_counter_reset_or_without_elapsed_time() {
+        let before = TrafficCounters {
             flows: 5,
             packets_in: 7,
-            ..Traffic::default()
+            ..TrafficCounters::default()
         };
-        let now = Traffic {
+        let now = TrafficCounters {
             flows: 1,
             packets_in: 9,
-            ..Traffic::default()
+            ..TrafficCounters::default()
         };
         assert_eq!(Rates::between(&before, &now, 1.0), None);
-        assert_eq!(rate(5, 5, 0.0), None);
-        assert_eq!(rate(5, 5, 1.0), Some(0.0));
+        assert_eq!(rate_per_second(5, 5, 0.0), None);
+        assert_eq!(rate_per_second(5, 5, 1.0), Some(0.0));
     }
 }

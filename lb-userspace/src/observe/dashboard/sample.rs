@@ -1,74 +1,79 @@
-//! What the agent says of everything.
+//! A timestamped sample of the agent's status, services and backends.
 
 use std::{mem, time::Instant};
 
 use crate::control::{Backend, Reply, Request, Service, Status, VerdictCount};
 
-/// Said of an answer to another question.
-pub(crate) const STRANGE: &str = "the agent's answer is not understood; is it of this version?";
+/// The error message for a reply whose type does not match the request.
+pub(crate) const UNEXPECTED_REPLY: &str =
+    "unexpected reply from the agent; does it run the same version?";
 
-/// An answer, and when it came.
-pub(crate) struct Timed<T> {
-    /// When.
-    pub(crate) at: Instant,
-    /// The answer.
-    pub(crate) is: T,
+/// A value from the agent, with the time at which it was received.
+pub(crate) struct Timestamped<T> {
+    /// The time at which the value was received.
+    pub(crate) received_at: Instant,
+    /// The value that the agent returned.
+    pub(crate) value: T,
 }
 
-/// What the agent said of everything, one answer right after the other.
+/// The agent's status and counters, fetched with consecutive requests.
 pub(crate) struct Sample {
-    /// How it is, but for the verdicts.
-    pub(crate) status: Timed<Box<Status>>,
-    /// Packets by hook and verdict.
-    pub(crate) verdicts: Timed<Vec<VerdictCount>>,
-    /// The services.
-    pub(crate) services: Timed<Vec<Service>>,
-    /// The backends.
-    pub(crate) backends: Timed<Vec<Backend>>,
+    /// The agent's status, without the verdict counters, which are moved to `verdicts`.
+    pub(crate) status: Timestamped<Box<Status>>,
+    /// The packet and byte counters for each hook and verdict.
+    pub(crate) verdicts: Timestamped<Vec<VerdictCount>>,
+    /// All service ports, with their traffic counters.
+    pub(crate) services: Timestamped<Vec<Service>>,
+    /// All backends, with their traffic counters.
+    pub(crate) backends: Timestamped<Vec<Backend>>,
 }
 
-impl<T> Timed<T> {
-    /// An answer that has just come.
-    pub(crate) fn now(is: T) -> Self {
-        let at = Instant::now();
-        Self { at, is }
+impl<T> Timestamped<T> {
+    /// Wraps a value that has just been received, with the current time.
+    pub(crate) fn now(value: T) -> Self {
+        let received_at = Instant::now();
+        Self { received_at, value }
     }
 }
 
 impl Sample {
-    /// What to ask for it, one right after the other.
+    /// The requests that make up a sample, in the order in which they are sent.
     pub(crate) const REQUESTS: [Request; 3] =
         [Request::Status, Request::Services, Request::Backends];
 
-    /// Takes the answers to these.
+    /// Builds a sample from the replies to `REQUESTS`.
     ///
     /// # Errors
-    /// Where one is none.
-    pub(crate) fn read(replies: [Timed<Reply>; 3]) -> Result<Self, String> {
+    /// Fails if a reply is an error or has an unexpected type.
+    pub(crate) fn from_replies(replies: [Timestamped<Reply>; 3]) -> Result<Self, String> {
         let [status, services, backends] = replies;
-        match (status.is, services.is, backends.is) {
-            (Reply::Status(mut it), Reply::Services(all), Reply::Backends(every)) => Ok(Self {
-                verdicts: Timed {
-                    at: status.at,
-                    is: mem::take(&mut it.verdicts),
+        match (status.value, services.value, backends.value) {
+            (
+                Reply::Status(mut agent_status),
+                Reply::Services(service_list),
+                Reply::Backends(backend_list),
+            ) => Ok(Self {
+                verdicts: Timestamped {
+                    received_at: status.received_at,
+                    value: mem::take(&mut agent_status.verdicts),
                 },
-                status: Timed {
-                    at: status.at,
-                    is: it,
+                status: Timestamped {
+                    received_at: status.received_at,
+                    value: agent_status,
                 },
-                services: Timed {
-                    at: services.at,
-                    is: all,
+                services: Timestamped {
+                    received_at: services.received_at,
+                    value: service_list,
                 },
-                backends: Timed {
-                    at: backends.at,
-                    is: every,
+                backends: Timestamped {
+                    received_at: backends.received_at,
+                    value: backend_list,
                 },
             }),
-            (Reply::Failed(why), ..) | (_, Reply::Failed(why), _) | (.., Reply::Failed(why)) => {
-                Err(why)
-            }
-            _ => Err(STRANGE.to_owned()),
+            (Reply::Failed(reason), ..)
+            | (_, Reply::Failed(reason), _)
+            | (.., Reply::Failed(reason)) => Err(reason),
+            _ => Err(UNEXPECTED_REPLY.to_owned()),
         }
     }
 }

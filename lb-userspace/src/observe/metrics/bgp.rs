@@ -1,125 +1,142 @@
-//! Metrics of the sessions with routers, by MetalLB's names.
+//! The metrics of BGP and BFD sessions, under MetalLB's metric names.
 
 use std::{fmt, net::SocketAddr};
 
 use prometheus_client::encoding::DescriptorEncoder;
 
 use super::family::{
-    Kind::{self, Counter, Gauge},
-    Labels, metric,
+    Labels,
+    MetricKind::{self, Counter, Gauge},
+    encode_metric_family,
 };
-use crate::bgp::{SessionStatus, bfd::DetectionStatus};
+use crate::bgp::{SessionStatus, bfd::BfdStatus};
 
-/// Name, meaning and value of a metric.
-type Metrics<T> = &'static [(Kind, &'static str, &'static str, fn(&T) -> u64)];
+/// A table of metric definitions: type, name suffix, help text, and a function that reads the
+/// value.
+type MetricTable<T> = &'static [(MetricKind, &'static str, &'static str, fn(&T) -> u64)];
 
-const BGP: Metrics<SessionStatus> = &[
+const BGP_METRICS: MetricTable<SessionStatus> = &[
     (
         Gauge,
         "session_up",
         "1 if a router exchanges routes with this node",
-        |it| it.established.into(),
+        |session| session.established.into(),
     ),
     (
         Gauge,
         "announced_prefixes_total",
         "Routes that a router has from this node",
-        |it| it.routes as u64,
+        |session| session.advertised_routes as u64,
     ),
-    (Counter, "updates", "UPDATE messages to a router", |it| {
-        it.messages.sent.updates
-    }),
+    (
+        Counter,
+        "updates",
+        "UPDATE messages to a router",
+        |session| session.messages.sent.updates,
+    ),
     (
         Gauge,
         "updates_total_received",
-        "UPDATE messages of a router",
-        |it| it.messages.received.updates,
+        "UPDATE messages from a router",
+        |session| session.messages.received.updates,
     ),
-    (Gauge, "opens_sent", "OPEN messages to a router", |it| {
-        it.messages.sent.opens
-    }),
-    (Gauge, "opens_received", "OPEN messages of a router", |it| {
-        it.messages.received.opens
-    }),
+    (
+        Gauge,
+        "opens_sent",
+        "OPEN messages to a router",
+        |session| session.messages.sent.opens,
+    ),
+    (
+        Gauge,
+        "opens_received",
+        "OPEN messages from a router",
+        |session| session.messages.received.opens,
+    ),
     (
         Gauge,
         "keepalives_sent",
         "KEEPALIVE messages to a router",
-        |it| it.messages.sent.keepalives,
+        |session| session.messages.sent.keepalives,
     ),
     (
         Gauge,
         "keepalives_received",
-        "KEEPALIVE messages of a router",
-        |it| it.messages.received.keepalives,
+        "KEEPALIVE messages from a router",
+        |session| session.messages.received.keepalives,
     ),
     (
         Gauge,
         "notifications_sent",
         "NOTIFICATION messages to a router",
-        |it| it.messages.sent.notifications,
+        |session| session.messages.sent.notifications,
     ),
-    (Gauge, "total_sent", "All messages to a router", |it| {
-        it.messages.sent.total
+    (Gauge, "total_sent", "All messages to a router", |session| {
+        session.messages.sent.total
     }),
-    (Gauge, "total_received", "All messages of a router", |it| {
-        it.messages.received.total
-    }),
+    (
+        Gauge,
+        "total_received",
+        "All messages from a router",
+        |session| session.messages.received.total,
+    ),
 ];
 
-const BFD: Metrics<DetectionStatus> = &[
+const BFD_METRICS: MetricTable<BfdStatus> = &[
     (
         Gauge,
         "session_up",
-        "1 if a router and this node hear each other by BFD",
-        |it| it.up.into(),
+        "1 if the BFD session with a router is up",
+        |session| session.up.into(),
     ),
     (
         Gauge,
         "control_packet_input",
-        "Packets of BFD from a router",
-        |it| it.packets_received,
+        "BFD control packets from a router",
+        |session| session.packets_received,
     ),
     (
         Gauge,
         "control_packet_output",
-        "Packets of BFD to a router",
-        |it| it.packets_sent,
+        "BFD control packets to a router",
+        |session| session.packets_sent,
     ),
     (
         Gauge,
         "session_up_events",
-        "How often BFD with a router began",
-        |it| it.times_up,
+        "Number of times the BFD session with a router came up",
+        |session| session.times_up,
     ),
     (
         Gauge,
         "session_down_events",
-        "How often BFD with a router ended",
-        |it| it.times_down,
+        "Number of times the BFD session with a router went down",
+        |session| session.times_down,
     ),
 ];
 
-/// Writes all of them.
-pub(super) fn write(encoder: &mut DescriptorEncoder<'_>, routers: &[SessionStatus]) -> fmt::Result {
-    let labels = |it: &SessionStatus, peer: String| -> Labels {
-        let vrf = it.vrf.clone().unwrap_or_else(|| "default".to_owned());
+/// Encodes the BGP and BFD metrics of all sessions.
+pub(super) fn encode_session_metrics(
+    encoder: &mut DescriptorEncoder<'_>,
+    sessions: &[SessionStatus],
+) -> fmt::Result {
+    let labels = |session: &SessionStatus, peer: String| -> Labels {
+        let vrf = session.vrf.clone().unwrap_or_else(|| "default".to_owned());
         vec![("peer", peer), ("vrf", vrf)]
     };
-    for (kind, name, help, value) in BGP {
-        let rows = routers.iter();
-        let rows = rows.map(|it| (labels(it, it.address.clone()), value(it)));
-        metric(encoder, *kind, &format!("metallb_bgp_{name}"), help, rows)?;
+    for (kind, name, help, value) in BGP_METRICS {
+        let rows = sessions.iter();
+        let rows = rows.map(|session| (labels(session, session.address.clone()), value(session)));
+        encode_metric_family(encoder, *kind, &format!("metallb_bgp_{name}"), help, rows)?;
     }
-    for (kind, name, help, value) in BFD {
-        let rows = routers.iter().filter_map(|it| {
-            // MetalLB names the port of BGP's metrics alone.
-            let address = it.address.parse::<SocketAddr>();
-            let peer = address.map_or(it.address.clone(), |it| it.ip().to_string());
-            let labels = labels(it, peer);
-            Some((labels, value(it.bfd.as_ref()?)))
+    for (kind, name, help, value) in BFD_METRICS {
+        let rows = sessions.iter().filter_map(|session| {
+            // MetalLB includes the port in the `peer` label only for the BGP metrics.
+            let address = session.address.parse::<SocketAddr>();
+            let peer = address.map_or(session.address.clone(), |address| address.ip().to_string());
+            let labels = labels(session, peer);
+            Some((labels, value(session.bfd.as_ref()?)))
         });
-        metric(encoder, *kind, &format!("metallb_bfd_{name}"), help, rows)?;
+        encode_metric_family(encoder, *kind, &format!("metallb_bfd_{name}"), help, rows)?;
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! What the metrics of an agent and of a controller are.
+//! Defines the metrics that the agent and the controller export.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,55 +15,61 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::{
     bgp,
-    family::{Kind, Labels, metric},
+    family::{Labels, MetricKind, encode_metric_family},
 };
 use crate::{
     control::{
-        Backend, Reply, Request, Service, Status, Traffic, TroubleKind, VerdictCount, server::Call,
+        Backend, ProblemKind, Reply, Request, Service, Status, TrafficCounters, VerdictCount,
+        server::PendingRequest,
     },
-    ipam::PoolUse,
+    ipam::PoolUsage,
 };
 
-/// An agent's.
+/// A snapshot of the agent's state, from which one scrape's metrics are encoded.
 #[derive(Debug)]
-pub struct AgentPage {
+pub struct AgentMetrics {
     status: Box<Status>,
     services: Vec<Service>,
     backends: Vec<Backend>,
-    /// None where a controller tells of them.
-    pools: Vec<PoolUse>,
-    /// How long changes took, in seconds.
-    durations: Histogram,
+    /// The usage of each pool. Empty in a cluster, where the controller exports the pool metrics.
+    pools: Vec<PoolUsage>,
+    /// The histogram of reconcile durations, in seconds.
+    reconcile_durations: Histogram,
 }
 
-/// A controller's.
+/// A snapshot of the controller's state, from which one scrape's metrics are encoded.
 #[derive(Clone, Debug, Default)]
-pub struct ControllerPage {
-    /// Whether it is the one that works.
-    pub leads: bool,
-    /// Whether there was a valid configuration, and whether the newest one counts as it is.
-    pub config: Option<bool>,
-    /// The pools, of the one that works.
-    pub pools: Vec<PoolUse>,
-    /// Services without an address, of the one that works.
-    pub without_address: usize,
+pub struct ControllerMetrics {
+    /// Whether this controller is the elected leader.
+    pub is_leader: bool,
+    /// Whether the latest configuration was applied in full. `None` until a valid configuration has
+    /// been loaded.
+    pub config_is_current: Option<bool>,
+    /// The usage of each pool. Only the leader reports it.
+    pub pools: Vec<PoolUsage>,
+    /// Number of Services without an address. Only the leader reports it.
+    pub services_without_address: usize,
 }
 
-impl AgentPage {
-    /// Asks an agent, as a client of its socket would; none where it is about to end. `pools`:
-    /// whether it gives addresses out itself; `durations`: where it counts how long changes take.
-    pub async fn ask(calls: mpsc::Sender<Call>, pools: bool, durations: Histogram) -> Option<Self> {
-        let Reply::Status(status) = ask(&calls, Request::Status).await? else {
+impl AgentMetrics {
+    /// Collects a snapshot by sending control requests to the agent. Returns `None` if the agent is
+    /// shutting down. `include_pools` is set if the agent allocates addresses itself.
+    pub async fn collect(
+        requests: mpsc::Sender<PendingRequest>,
+        include_pools: bool,
+        reconcile_durations: Histogram,
+    ) -> Option<Self> {
+        let Reply::Status(status) = send_request(&requests, Request::Status).await? else {
             return None;
         };
-        let Reply::Services(services) = ask(&calls, Request::Services).await? else {
+        let Reply::Services(services) = send_request(&requests, Request::Services).await? else {
             return None;
         };
-        let Reply::Backends(backends) = ask(&calls, Request::Backends).await? else {
+        let Reply::Backends(backends) = send_request(&requests, Request::Backends).await? else {
             return None;
         };
-        let pools = match pools {
-            true => ask(&calls, Request::Pools).await?,
+        let pools = match include_pools {
+            true => send_request(&requests, Request::Pools).await?,
             false => Reply::Failed(String::new()),
         };
         Some(Self {
@@ -72,114 +78,132 @@ impl AgentPage {
             backends,
             pools: match pools {
                 Reply::Pools(pools) => pools.pools,
-                // Before the first valid configuration there are none.
+                // The request fails until the first valid configuration is loaded.
                 _ => Vec::new(),
             },
-            durations,
+            reconcile_durations,
         })
     }
 
-    /// The Services, `namespace/name`, whose frontends have this address.
-    fn services_of(&self, address: &str) -> BTreeSet<&str> {
-        let of = |it: &&Service| {
-            let mut hosts = it.frontends.iter().filter_map(|it| it.rsplit_once(':'));
+    /// Returns the Services, as `namespace/name`, that have a frontend on `address`.
+    fn services_with_address(&self, address: &str) -> BTreeSet<&str> {
+        let has_address = |service: &&Service| {
+            let mut hosts = service
+                .frontends
+                .iter()
+                .filter_map(|frontend| frontend.rsplit_once(':'));
             hosts.any(|(host, _)| host.trim_matches(['[', ']']) == address)
         };
-        let services = self.services.iter().filter(of);
+        let services = self.services.iter().filter(has_address);
         services
-            .filter_map(|it| Some(it.name.rsplit_once(':')?.0))
+            .filter_map(|service| Some(service.name.rsplit_once(':')?.0))
             .collect()
     }
 }
 
-async fn ask(calls: &mpsc::Sender<Call>, request: Request) -> Option<Reply> {
+async fn send_request(requests: &mpsc::Sender<PendingRequest>, request: Request) -> Option<Reply> {
     let (sender, reply) = oneshot::channel();
-    calls.send((request, sender)).await.ok()?;
+    requests.send((request, sender)).await.ok()?;
     reply.await.ok()
 }
 
-/// The counters of services or backends, summed up by their labels.
-fn traffic(rows: impl Iterator<Item = (Labels, Traffic)>) -> BTreeMap<Labels, Traffic> {
-    let mut all: BTreeMap<Labels, Traffic> = BTreeMap::new();
-    for (labels, more) in rows {
-        let sum = all.entry(labels).or_default();
-        sum.packets_in = sum.packets_in.saturating_add(more.packets_in);
-        sum.bytes_in = sum.bytes_in.saturating_add(more.bytes_in);
-        sum.packets_out = sum.packets_out.saturating_add(more.packets_out);
-        sum.bytes_out = sum.bytes_out.saturating_add(more.bytes_out);
-        sum.flows = sum.flows.saturating_add(more.flows);
+/// Sums the traffic counters of services or backends that have the same labels.
+fn sum_traffic_by_labels(
+    rows: impl Iterator<Item = (Labels, TrafficCounters)>,
+) -> BTreeMap<Labels, TrafficCounters> {
+    let mut totals: BTreeMap<Labels, TrafficCounters> = BTreeMap::new();
+    for (labels, traffic) in rows {
+        let sum = totals.entry(labels).or_default();
+        sum.packets_in = sum.packets_in.saturating_add(traffic.packets_in);
+        sum.bytes_in = sum.bytes_in.saturating_add(traffic.bytes_in);
+        sum.packets_out = sum.packets_out.saturating_add(traffic.packets_out);
+        sum.bytes_out = sum.bytes_out.saturating_add(traffic.bytes_out);
+        sum.flows = sum.flows.saturating_add(traffic.flows);
     }
-    all
+    totals
 }
 
-/// A metric for each of these counters; `of` is what they are of.
-fn write_traffic(
+/// Encodes the five traffic counters as metrics. `scope` is the middle part of their names:
+/// `service` or `backend`.
+fn encode_traffic(
     encoder: &mut DescriptorEncoder<'_>,
-    of: &str,
-    all: &BTreeMap<Labels, Traffic>,
+    scope: &str,
+    totals: &BTreeMap<Labels, TrafficCounters>,
 ) -> fmt::Result {
-    type Value = fn(&Traffic) -> u64;
-    let metrics: [(&str, &str, Value); 5] = [
-        ("received_packets", "Packets from clients", |it| {
-            it.packets_in
+    type CounterGetter = fn(&TrafficCounters) -> u64;
+    let metrics: [(&str, &str, CounterGetter); 5] = [
+        ("received_packets", "Packets from clients", |traffic| {
+            traffic.packets_in
         }),
-        ("received_bytes", "Bytes from clients", |it| it.bytes_in),
-        ("sent_packets", "Packets to clients", |it| it.packets_out),
-        ("sent_bytes", "Bytes to clients", |it| it.bytes_out),
-        ("flows", "New flows", |it| it.flows),
+        ("received_bytes", "Bytes from clients", |traffic| {
+            traffic.bytes_in
+        }),
+        ("sent_packets", "Packets to clients", |traffic| {
+            traffic.packets_out
+        }),
+        ("sent_bytes", "Bytes to clients", |traffic| {
+            traffic.bytes_out
+        }),
+        ("flows", "New flows", |traffic| traffic.flows),
     ];
     for (name, help, value) in metrics {
-        let name = format!("naru_{of}_{name}");
-        let rows = all.iter().map(|(labels, it)| (labels.clone(), value(it)));
-        metric(encoder, Kind::Counter, &name, help, rows)?;
+        let name = format!("naru_{scope}_{name}");
+        let rows = totals
+            .iter()
+            .map(|(labels, traffic)| (labels.clone(), value(traffic)));
+        encode_metric_family(encoder, MetricKind::Counter, &name, help, rows)?;
     }
     Ok(())
 }
 
-/// MetalLB's metrics of its pools, by its names.
-fn write_pools(encoder: &mut DescriptorEncoder<'_>, pools: &[PoolUse]) -> fmt::Result {
-    let rows = |value: fn(&PoolUse) -> u64| {
+/// Encodes the pool usage metrics under MetalLB's metric names.
+fn encode_pools(encoder: &mut DescriptorEncoder<'_>, pools: &[PoolUsage]) -> fmt::Result {
+    let rows = |value: fn(&PoolUsage) -> u64| {
         let rows = pools.iter();
-        rows.map(move |it| (vec![("pool", it.name.clone())], value(it)))
+        rows.map(move |pool| (vec![("pool", pool.name.clone())], value(pool)))
     };
-    let in_use = rows(|it| it.in_use.v4.saturating_add(it.in_use.v6));
-    metric(
+    let in_use = rows(|pool| pool.in_use.v4.saturating_add(pool.in_use.v6));
+    encode_metric_family(
         encoder,
-        Kind::Gauge,
+        MetricKind::Gauge,
         "metallb_allocator_addresses_in_use_total",
         "Assigned addresses of a pool",
         in_use,
     )?;
-    metric(
+    encode_metric_family(
         encoder,
-        Kind::Gauge,
+        MetricKind::Gauge,
         "metallb_allocator_addresses_total",
         "Addresses of a pool",
-        rows(|it| it.size.v4.saturating_add(it.size.v6)),
+        rows(|pool| pool.size.v4.saturating_add(pool.size.v6)),
     )
 }
 
-/// MetalLB's metrics of its configuration, by its names.
-fn write_config(encoder: &mut DescriptorEncoder<'_>, loaded: bool, stale: bool) -> fmt::Result {
-    let one = |value: bool| [(Labels::new(), u64::from(value))];
-    metric(
+/// Encodes the configuration status metrics under MetalLB's metric names.
+fn encode_config_status(
+    encoder: &mut DescriptorEncoder<'_>,
+    loaded: bool,
+    stale: bool,
+) -> fmt::Result {
+    let unlabelled = |value: bool| [(Labels::new(), u64::from(value))];
+    encode_metric_family(
         encoder,
-        Kind::Gauge,
+        MetricKind::Gauge,
         "metallb_k8s_client_config_loaded_bool",
         "1 if a valid configuration is in force",
-        one(loaded),
+        unlabelled(loaded),
     )?;
-    metric(
+    encode_metric_family(
         encoder,
-        Kind::Gauge,
+        MetricKind::Gauge,
         "metallb_k8s_client_config_stale_bool",
         "1 if the newest configuration was refused, or if a pool or an advertisement is invalid. In \
          manifests any invalid object sets it; in a cluster an invalid Service does not",
-        one(stale),
+        unlabelled(stale),
     )
 }
 
-impl Collector for AgentPage {
+impl Collector for AgentMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let encoder = &mut encoder;
         let Self {
@@ -187,92 +211,109 @@ impl Collector for AgentPage {
             services,
             backends,
             pools,
-            durations,
+            reconcile_durations,
         } = self;
         let node = || ("node", status.node.clone());
         let build = vec![("version", status.version.clone()), node()];
-        metric(
+        encode_metric_family(
             encoder,
-            Kind::Gauge,
+            MetricKind::Gauge,
             "naru_build",
             "Version and node of this agent; always 1",
             [(build, 1)],
         )?;
         let verdicts = || status.verdicts.iter();
-        let labels = |it: &VerdictCount| {
-            let fate = Verdict::from_name(&it.verdict).map(|it| it.fate().name());
+        let labels = |count: &VerdictCount| {
+            let fate = Verdict::from_name(&count.verdict).map(|verdict| verdict.fate().name());
             vec![
-                ("hook", it.hook.clone()),
-                ("verdict", it.verdict.clone()),
+                ("hook", count.hook.clone()),
+                ("verdict", count.verdict.clone()),
                 ("fate", fate.unwrap_or_default().to_owned()),
             ]
         };
-        let packets = verdicts().map(|it| (labels(it), it.packets));
+        let packets = verdicts().map(|count| (labels(count), count.packets));
         let help = "Packets by hook and verdict. The fate is forward, drop, refuse or pass";
-        metric(encoder, Kind::Counter, "naru_packets", help, packets)?;
-        let bytes = verdicts().map(|it| (labels(it), it.bytes));
+        encode_metric_family(encoder, MetricKind::Counter, "naru_packets", help, packets)?;
+        let bytes = verdicts().map(|count| (labels(count), count.bytes));
         let help = "Bytes by hook and verdict";
-        metric(encoder, Kind::Counter, "naru_bytes", help, bytes)?;
+        encode_metric_family(encoder, MetricKind::Counter, "naru_bytes", help, bytes)?;
 
-        let by_service = services.iter().map(|it| {
-            let frontend = it.frontend().cloned();
-            let frontend = frontend.or_else(|| it.node_port.map(|port| format!("*:{port}")));
+        let by_service = services.iter().map(|service| {
+            let frontend = service.main_frontend().cloned();
+            let frontend = frontend.or_else(|| service.node_port.map(|port| format!("*:{port}")));
             let labels = vec![
-                ("service", it.name.clone()),
+                ("service", service.name.clone()),
                 ("frontend", frontend.unwrap_or_default()),
             ];
-            (labels, it.traffic)
+            (labels, service.traffic)
         });
-        write_traffic(encoder, "service", &traffic(by_service))?;
+        encode_traffic(encoder, "service", &sum_traffic_by_labels(by_service))?;
         let usable = services
             .iter()
-            .map(|it| (it.name.clone(), it.backends as u64));
+            .map(|service| (service.name.clone(), service.ready_backends as u64));
         let usable: BTreeMap<String, u64> = usable.collect();
-        let unserved = status.troubles.iter();
-        let unserved = unserved.filter(|it| it.kind == TroubleKind::NoBackend);
-        let unserved: BTreeSet<&String> = unserved.map(|it| &it.subject).collect();
-        let without = usable.keys().map(|name| {
+        let unserved = status.problems.iter();
+        let unserved = unserved.filter(|problem| problem.kind == ProblemKind::NoBackend);
+        let unserved: BTreeSet<&String> = unserved.map(|problem| &problem.subject).collect();
+        let without_backend = usable.keys().map(|name| {
             let is_unserved = u64::from(unserved.contains(name));
             (vec![("service", name.clone())], is_unserved)
         });
         let help = "1 if no node has a backend of the service that takes new flows";
         let name = "naru_service_without_backend";
-        metric(encoder, Kind::Gauge, name, help, without)?;
+        encode_metric_family(encoder, MetricKind::Gauge, name, help, without_backend)?;
         let usable = usable
             .into_iter()
-            .map(|(name, it)| (vec![("service", name)], it));
+            .map(|(name, count)| (vec![("service", name)], count));
         let help =
             "Backends that take new flows; with externalTrafficPolicy Local, those on this node";
-        metric(encoder, Kind::Gauge, "naru_service_backends", help, usable)?;
+        encode_metric_family(
+            encoder,
+            MetricKind::Gauge,
+            "naru_service_backends",
+            help,
+            usable,
+        )?;
 
-        let named = |it: &Backend| {
+        let backend_labels = |backend: &Backend| {
             vec![
-                ("backend", it.address.to_string()),
-                ("pod", it.name.clone().unwrap_or_default()),
-                ("node", it.node.clone().unwrap_or_default()),
+                ("backend", backend.address.to_string()),
+                ("pod", backend.name.clone().unwrap_or_default()),
+                ("node", backend.node.clone().unwrap_or_default()),
             ]
         };
-        // Each service that shares an endpoint lists it with all that it has.
-        let once: BTreeMap<&str, &Backend> =
-            backends.iter().map(|it| (it.id.as_str(), it)).collect();
-        let by_backend = once.values().map(|it| (named(it), it.traffic));
-        write_traffic(encoder, "backend", &traffic(by_backend))?;
+        // Deduplicate by backend ID, because each service that shares an endpoint lists it with the
+        // full counters.
+        let unique_backends: BTreeMap<&str, &Backend> = backends
+            .iter()
+            .map(|backend| (backend.id.as_str(), backend))
+            .collect();
+        let by_backend = unique_backends
+            .values()
+            .map(|backend| (backend_labels(backend), backend.traffic));
+        encode_traffic(encoder, "backend", &sum_traffic_by_labels(by_backend))?;
         let ready: BTreeMap<Labels, u64> = backends
             .iter()
-            .map(|it| {
-                let mut labels = named(it);
-                labels.insert(0, ("service", it.service.clone()));
-                (labels, u64::from(it.condition == "ready"))
+            .map(|backend| {
+                let mut labels = backend_labels(backend);
+                labels.insert(0, ("service", backend.service.clone()));
+                (labels, u64::from(backend.condition == "ready"))
             })
             .collect();
         let help = "1 if the backend takes new flows";
-        metric(encoder, Kind::Gauge, "naru_backend_ready", help, ready)?;
+        encode_metric_family(
+            encoder,
+            MetricKind::Gauge,
+            "naru_backend_ready",
+            help,
+            ready,
+        )?;
 
-        let on_lan = status.announced.iter().map(|it| (it.vip, "layer2"));
-        let by_router = status.routed.keys().map(|ip| (*ip, "bgp"));
-        let announced = on_lan.chain(by_router).flat_map(|(ip, protocol)| {
+        let by_layer2 = status.announced.iter().map(|claim| (claim.vip, "layer2"));
+        let by_bgp = status.advertised_routes.keys().map(|ip| (*ip, "bgp"));
+        let announced = by_layer2.chain(by_bgp).flat_map(|(ip, protocol)| {
             let ip = ip.to_string();
-            let services = self.services_of(&ip);
+            let services = self.services_with_address(&ip);
             let labels = move |service: &str| {
                 vec![
                     ("service", service.to_owned()),
@@ -285,59 +326,64 @@ impl Collector for AgentPage {
             labels
         });
         let announced: BTreeSet<Labels> = announced.collect();
-        let announced = announced.into_iter().map(|it| (it, 1));
+        let announced = announced.into_iter().map(|labels| (labels, 1));
         let help = "Services whose address this node announces";
-        metric(
+        encode_metric_family(
             encoder,
-            Kind::Gauge,
+            MetricKind::Gauge,
             "metallb_speaker_announced",
             help,
             announced,
         )?;
-        type Frames = fn(&crate::control::Announced) -> u64;
-        let frames: [(&str, &str, Frames); 3] = [
+        type FrameCountGetter = fn(&crate::control::AnnouncedVip) -> u64;
+        let frames: [(&str, &str, FrameCountGetter); 3] = [
             (
                 "requests_received",
                 "ARP and NDP requests for an address",
-                |it| it.requests_received,
+                |claim| claim.requests_received,
             ),
             (
                 "responses_sent",
                 "Answers to ARP and NDP requests for an address",
-                |it| it.responses_sent,
+                |claim| claim.responses_sent,
             ),
             (
                 "gratuitous_sent",
                 "Unsolicited ARP and NDP frames for an address",
-                |it| it.gratuitous_sent,
+                |claim| claim.gratuitous_sent,
             ),
         ];
         for (name, help, value) in frames {
             let mut by_ip: BTreeMap<String, u64> = BTreeMap::new();
-            for it in &status.announced {
-                let sum = by_ip.entry(it.vip.to_string()).or_default();
-                *sum = sum.saturating_add(value(it));
+            for claim in &status.announced {
+                let sum = by_ip.entry(claim.vip.to_string()).or_default();
+                *sum = sum.saturating_add(value(claim));
             }
-            let rows = by_ip.into_iter().map(|(ip, it)| (vec![("ip", ip)], it));
+            let rows = by_ip
+                .into_iter()
+                .map(|(ip, count)| (vec![("ip", ip)], count));
             let name = format!("metallb_layer2_{name}");
-            metric(encoder, Kind::Gauge, &name, help, rows)?;
+            encode_metric_family(encoder, MetricKind::Gauge, &name, help, rows)?;
         }
 
-        bgp::write(encoder, &status.routers)?;
+        bgp::encode_session_metrics(encoder, &status.bgp_sessions)?;
 
-        let answered = status.announced.iter().map(|it| (it.vip.to_string(), 0));
-        let unanswered = status.troubles.iter();
-        let unanswered = unanswered.filter(|it| it.kind == TroubleKind::Unanswered);
-        let unanswered = unanswered.map(|it| (it.subject.clone(), 1));
+        let answered = status
+            .announced
+            .iter()
+            .map(|claim| (claim.vip.to_string(), 0));
+        let unanswered = status.problems.iter();
+        let unanswered = unanswered.filter(|problem| problem.kind == ProblemKind::VipUnanswered);
+        let unanswered = unanswered.map(|problem| (problem.subject.clone(), 1));
         let unanswered: BTreeMap<String, u64> = answered.chain(unanswered).collect();
         let unanswered = unanswered
             .into_iter()
-            .map(|(ip, it)| (vec![("ip", ip)], it));
+            .map(|(ip, value)| (vec![("ip", ip)], value));
         let help = "1 if no node answers for an address although its service has backends; 0 on the \
                     node that answers";
-        metric(
+        encode_metric_family(
             encoder,
-            Kind::Gauge,
+            MetricKind::Gauge,
             "naru_address_unanswered",
             help,
             unanswered,
@@ -345,14 +391,15 @@ impl Collector for AgentPage {
 
         let help = "Time from the first notice of a change in the source to the updated maps";
         let name = "naru_reconcile_seconds";
-        let written = encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
-        durations.encode(written)?;
+        let histogram_encoder =
+            encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
+        reconcile_durations.encode(histogram_encoder)?;
 
         let source = &status.source;
-        write_config(
+        encode_config_status(
             encoder,
-            source.age.is_some(),
-            !source.current || source.stale,
+            source.age_secs.is_some(),
+            !source.is_current || source.stale,
         )?;
         let help = "Notes and warnings of `naru status`";
         let rows = [
@@ -362,39 +409,43 @@ impl Collector for AgentPage {
                 status.warnings.len() as u64,
             ),
         ];
-        metric(encoder, Kind::Gauge, "naru_messages", help, rows)?;
+        encode_metric_family(encoder, MetricKind::Gauge, "naru_messages", help, rows)?;
         match pools.is_empty() {
             true => Ok(()),
-            false => write_pools(encoder, pools),
+            false => encode_pools(encoder, pools),
         }
     }
 }
 
-impl Collector for ControllerPage {
+impl Collector for ControllerMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let encoder = &mut encoder;
-        let one = |value: u64| [(Labels::new(), value)];
+        let unlabelled = |value: u64| [(Labels::new(), value)];
         let help = "1 on the active controller";
-        metric(
+        encode_metric_family(
             encoder,
-            Kind::Gauge,
+            MetricKind::Gauge,
             "naru_controller_leads",
             help,
-            one(self.leads.into()),
+            unlabelled(self.is_leader.into()),
         )?;
-        if !self.leads {
+        if !self.is_leader {
             return Ok(());
         }
-        write_config(encoder, self.config.is_some(), self.config == Some(false))?;
-        let help = "Services of type LoadBalancer without an address";
-        let without = one(self.without_address as u64);
-        metric(
+        encode_config_status(
             encoder,
-            Kind::Gauge,
+            self.config_is_current.is_some(),
+            self.config_is_current == Some(false),
+        )?;
+        let help = "Services of type LoadBalancer without an address";
+        let without_address = unlabelled(self.services_without_address as u64);
+        encode_metric_family(
+            encoder,
+            MetricKind::Gauge,
             "naru_services_without_address",
             help,
-            without,
+            without_address,
         )?;
-        write_pools(encoder, &self.pools)
+        encode_pools(encoder, &self.pools)
     }
 }

@@ -1,4 +1,4 @@
-//! Writing metrics by their rows.
+//! Encodes a metric family from a list of labelled values.
 
 use std::fmt;
 
@@ -7,37 +7,37 @@ use prometheus_client::{
     metrics::{MetricType, counter::ConstCounter, gauge::ConstGauge},
 };
 
-/// Labels of a row, by name.
+/// The labels of one time series, as pairs of name and value.
 pub(super) type Labels = Vec<(&'static str, String)>;
 
-/// What a number of a metric is.
+/// The Prometheus type of a metric.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
-    /// It only grows; its name ends in `_total`, which is added.
+pub(super) enum MetricKind {
+    /// A monotonically increasing counter. The encoder appends `_total` to its name.
     Counter,
-    /// It is what it is now. Counters whose names others have chosen, without `_total`, are
-    /// written so as well.
+    /// A value that can go up and down. Also used for counters whose MetalLB name does not end in
+    /// `_total`.
     Gauge,
 }
 
-/// Writes all rows of a metric.
-pub(super) fn metric(
+/// Encodes a metric family with one time series for each pair of labels and value in `rows`.
+pub(super) fn encode_metric_family(
     encoder: &mut DescriptorEncoder<'_>,
-    kind: Kind,
+    kind: MetricKind,
     name: &str,
     help: &str,
     rows: impl IntoIterator<Item = (Labels, u64)>,
 ) -> fmt::Result {
-    let as_type = match kind {
-        Kind::Counter => MetricType::Counter,
-        Kind::Gauge => MetricType::Gauge,
+    let metric_type = match kind {
+        MetricKind::Counter => MetricType::Counter,
+        MetricKind::Gauge => MetricType::Gauge,
     };
-    let mut metric = encoder.encode_descriptor(name, help, None, as_type)?;
+    let mut metric = encoder.encode_descriptor(name, help, None, metric_type)?;
     for (labels, value) in rows {
         let row = metric.encode_family(&labels)?;
         match kind {
-            Kind::Counter => ConstCounter::new(value).encode(row)?,
-            Kind::Gauge => {
+            MetricKind::Counter => ConstCounter::new(value).encode(row)?,
+            MetricKind::Gauge => {
                 let value = i64::try_from(value).unwrap_or(i64::MAX);
                 ConstGauge::new(value).encode(row)?;
             }

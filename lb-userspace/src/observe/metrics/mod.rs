@@ -1,8 +1,8 @@
-//! Metrics for Prometheus, over HTTP.
+//! The Prometheus metrics endpoint.
 //!
-//! Nothing is counted for them but how long changes take: each scrape asks what `naru status` and
-//! its like ask, and writes it down in OpenMetrics' format, with what the process takes of the
-//! machine.
+//! Only the reconcile duration is recorded specifically for metrics. Each scrape sends the same
+//! requests to the agent as `naru status` and related commands, adds the CPU and memory usage of
+//! the process, and encodes the result in the OpenMetrics text format.
 
 mod bgp;
 mod collectors;
@@ -17,89 +17,96 @@ use prometheus_client::{
 };
 use tokio::net::TcpListener;
 
-pub use self::collectors::{AgentPage, ControllerPage};
+pub use self::collectors::{AgentMetrics, ControllerMetrics};
 use crate::observe::{http, status_page::StatusPage};
 
-const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+const OPEN_METRICS_CONTENT_TYPE: &str =
+    "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// Bounds of what is counted of [`durations`], in seconds.
-const DURATIONS: [f64; 13] = [
+/// Bucket boundaries of [`new_reconcile_histogram`], in seconds.
+const RECONCILE_BUCKETS: [f64; 13] = [
     0.002, 0.005, 0.0075, 0.01, 0.015, 0.02, 0.03, 0.05, 0.1, 0.2, 0.5, 1.0, 5.0,
 ];
 
-/// Where it is counted how long changes take; copies share it.
-pub fn durations() -> Histogram {
-    Histogram::new(DURATIONS)
+/// Creates the histogram of reconcile durations. Its clones share the same counters.
+pub fn new_reconcile_histogram() -> Histogram {
+    Histogram::new(RECONCILE_BUCKETS)
 }
 
-/// Opens the socket of [`serve`].
+/// Binds the TCP listener for [`spawn_server`].
 ///
 /// # Errors
-/// Where the address is none of this host's, or is taken.
-pub async fn listen(address: SocketAddr) -> anyhow::Result<TcpListener> {
-    http::listen("--metrics", address).await
+/// Fails if the address is not local or is in use.
+pub async fn bind_listener(address: SocketAddr) -> anyhow::Result<TcpListener> {
+    http::bind_listener("--metrics", address).await
 }
 
-/// Serves `/metrics` there, of what `page` says at each scrape, and the status page at `/`, if there
-/// is one.
-pub fn serve<P, F>(
+/// Spawns the HTTP server. It serves `/metrics` by calling `collect` for each scrape, and serves
+/// the status page at `/` if one is given.
+pub fn spawn_server<P, F>(
     listener: TcpListener,
-    status: Option<StatusPage>,
-    page: impl Fn() -> F + Clone + Send + Sync + 'static,
+    status_page: Option<StatusPage>,
+    collect: impl Fn() -> F + Clone + Send + Sync + 'static,
 ) where
     P: Collector,
     F: Future<Output = Option<P>> + Send + 'static,
 {
-    let here = listener.local_addr().ok();
-    if let Some(address) = here {
+    let local_addr = listener.local_addr().ok();
+    if let Some(address) = local_addr {
         tracing::info!("metrics at http://{address}/metrics");
-        if status.is_some() {
+        if status_page.is_some() {
             tracing::info!("status page at http://{address}/");
         }
     }
-    tokio::spawn(http::serve(listener, "metrics", move |request| {
-        let (page, status) = (page(), status.clone());
+    tokio::spawn(http::serve_http(listener, "metrics", move |request| {
+        let (metrics, status_page) = (collect(), status_page.clone());
         async move {
-            match status.filter(|_| request.uri().path() == "/") {
-                Some(status) => status.answer(&request, here).await,
-                None => answer(&request, page).await,
+            match status_page.filter(|_| request.uri().path() == "/") {
+                Some(status_page) => status_page.handle_request(&request, local_addr).await,
+                None => handle_metrics_request(&request, metrics).await,
             }
         }
     }));
 }
 
-async fn answer<P: Collector>(
+async fn handle_metrics_request<P: Collector>(
     request: &Request<Incoming>,
-    page: impl Future<Output = Option<P>>,
+    metrics: impl Future<Output = Option<P>>,
 ) -> Response<String> {
     if request.uri().path() != "/metrics" {
-        return http::plain(StatusCode::NOT_FOUND, "it is at /metrics\n");
+        return http::text_response(
+            StatusCode::NOT_FOUND,
+            "not found; the metrics are at /metrics\n",
+        );
     }
     if request.method() != Method::GET {
-        return http::not_allowed("GET");
+        return http::method_not_allowed("GET");
     }
-    let Some(page) = page.await else {
-        return http::plain(StatusCode::SERVICE_UNAVAILABLE, "it is stopping\n");
+    let Some(metrics) = metrics.await else {
+        return http::text_response(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "the process is shutting down\n",
+        );
     };
-    match write(page) {
+    match encode_metrics(metrics) {
         Ok(text) => {
-            let mut answer = Response::new(text);
-            let kind = hyper::header::HeaderValue::from_static(OPEN_METRICS);
-            answer.headers_mut().insert(CONTENT_TYPE, kind);
-            answer
+            let mut response = Response::new(text);
+            let content_type = hyper::header::HeaderValue::from_static(OPEN_METRICS_CONTENT_TYPE);
+            response.headers_mut().insert(CONTENT_TYPE, content_type);
+            response
         }
-        Err(error) => http::plain(StatusCode::INTERNAL_SERVER_ERROR, &format!("{error}\n")),
+        Err(error) => http::text_response(StatusCode::INTERNAL_SERVER_ERROR, &format!("{error}\n")),
     }
 }
 
-/// What a page says, in OpenMetrics' format.
+/// Encodes the collector's metrics and the process metrics in the OpenMetrics text format.
 ///
 /// # Errors
-/// Where a metric cannot be written as text.
-pub fn write(page: impl Collector) -> Result<String, std::fmt::Error> {
+/// Fails if a metric cannot be formatted as text.
+pub fn encode_metrics(collector: impl Collector) -> Result<String, std::fmt::Error> {
     let mut registry = Registry::default();
-    registry.register_collector(Box::new(page));
-    registry.register_collector(Box::new(process::Process));
+    registry.register_collector(Box::new(collector));
+    registry.register_collector(Box::new(process::ProcessCollector));
     let mut text = String::new();
     text::encode(&mut text, &registry)?;
     Ok(text)

@@ -1,4 +1,5 @@
-//! What the process itself takes, by the names that every client library of Prometheus has.
+//! The CPU and memory usage of the process, under the standard names of Prometheus client
+//! libraries.
 
 use std::{fmt, fs};
 
@@ -15,11 +16,12 @@ use prometheus_client::{
     metrics::{counter::ConstCounter, gauge::ConstGauge},
 };
 
-/// CPU time and memory of this process; neither where the kernel does not tell.
+/// Collects the CPU time and resident memory of this process. A value that the kernel does not
+/// provide is omitted.
 #[derive(Debug)]
-pub(super) struct Process;
+pub(super) struct ProcessCollector;
 
-impl Collector for Process {
+impl Collector for ProcessCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         if let Some(seconds) = cpu_seconds() {
             let counter = ConstCounter::new(seconds);
@@ -45,14 +47,15 @@ impl Collector for Process {
     }
 }
 
-/// `getrusage(2)`.
+/// Returns the user and system CPU time of this process in seconds, from `getrusage(2)`.
 fn cpu_seconds() -> Option<f64> {
     let usage = getrusage(UsageWho::RUSAGE_SELF).ok()?;
-    let seconds = |it: TimeVal| it.num_microseconds() as f64 / 1e6;
+    let seconds = |time: TimeVal| time.num_microseconds() as f64 / 1e6;
     Some(seconds(usage.user_time()) + seconds(usage.system_time()))
 }
 
-/// `proc_pid_statm(5)`: the second field, in pages.
+/// Returns the resident memory of this process in bytes, from the second field of
+/// `proc_pid_statm(5)`, which is in pages.
 fn resident_bytes() -> Option<i64> {
     let text = fs::read_to_string("/proc/self/statm").ok()?;
     let pages: i64 = text.split_whitespace().nth(1)?.parse().ok()?;

@@ -1,7 +1,7 @@
-//! The status page: what `naru top` shows, for a browser.
+//! The status page, which shows the data of `naru top` in a browser.
 //!
-//! It is one file, with its style and its script inside. All text goes through `maud`, which
-//! escapes it. The script asks for the same page again and takes over what has changed.
+//! The page is a single HTML document with inline CSS and JavaScript. `maud` escapes all text. The
+//! script periodically fetches the page again and updates the parts that have changed.
 
 mod nodes;
 mod overview;
@@ -22,11 +22,11 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use self::services::Choice;
+use self::services::ServiceQuery;
 use crate::{
-    control::server::{self, Call},
+    control::server::{self, PendingRequest},
     observe::{
-        dashboard::{Picture, Sample, Timed},
+        dashboard::{Dashboard, Sample, Timestamped},
         http,
     },
 };
@@ -36,101 +36,117 @@ const SCRIPT: &str = include_str!("script.js");
 const ICON: &str = "data:image/svg+xml,%3Csvg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 16 \
                     16'%3E%3Cpath fill='%230b7285' d='M1 9h14l-3 5H4zM7 1h2v7H7z'/%3E%3C/svg%3E";
 
-/// How long the agent may take to answer.
-const PATIENCE: Duration = Duration::from_secs(8);
-/// The shortest time that rates are taken over. Whoever asks sooner gets the same picture.
-const INTERVAL: Duration = Duration::from_secs(1);
-/// The same for the first who looks, and waits for it.
-const FIRST: Duration = Duration::from_millis(500);
-/// How much longer than its answers took the agent is left alone, however many look.
-const REST: u32 = 9;
-/// After so long without anybody who looks, the picture is dropped.
-const KEPT: Duration = Duration::from_secs(30);
+/// Time to wait for the agent's data before responding with 503.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(8);
+/// Minimum interval between samples. Requests within this interval get the cached dashboard.
+const MIN_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between the first two samples. It is shorter than usual because the first visitor waits
+/// for it.
+const FIRST_SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
+/// Minimum idle time between samples, as a multiple of the time that the last sample took. It
+/// limits the load on the agent for any number of visitors.
+const IDLE_FACTOR: u32 = 9;
+/// Time without a new sample after which the cached dashboard is freed.
+const CACHE_EVICTION_DELAY: Duration = Duration::from_secs(30);
 
-/// The page of an agent.
+/// The HTTP handler for an agent's status page.
 #[derive(Clone)]
 pub struct StatusPage {
-    calls: mpsc::Sender<Call>,
-    last: Arc<Mutex<Option<Seen>>>,
+    requests: mpsc::Sender<PendingRequest>,
+    cache: Arc<Mutex<Option<CachedDashboard>>>,
 }
 
-/// The newest picture.
-struct Seen {
-    picture: Arc<Picture>,
-    at: Instant,
-    /// Until when it is new enough.
-    until: Instant,
+/// The most recent dashboard, cached for all visitors.
+struct CachedDashboard {
+    dashboard: Arc<Dashboard>,
+    created_at: Instant,
+    /// The time until which the dashboard is served without taking a new sample.
+    fresh_until: Instant,
 }
 
 impl StatusPage {
-    /// Of the agent that takes these calls.
-    pub fn new(calls: mpsc::Sender<Call>) -> Self {
-        let last = Arc::default();
-        Self { calls, last }
+    /// Creates a status page that queries the agent through `requests`.
+    pub fn new(requests: mpsc::Sender<PendingRequest>) -> Self {
+        let cache = Arc::default();
+        Self { requests, cache }
     }
 
-    /// Answers a request for the page that came in at `here`.
-    pub(crate) async fn answer(
+    /// Handles an HTTP request for the page. `local_addr` is the server's listening address, used
+    /// to link to the pages of other nodes.
+    pub(crate) async fn handle_request(
         &self,
         request: &Request<Incoming>,
-        here: Option<SocketAddr>,
+        local_addr: Option<SocketAddr>,
     ) -> Response<String> {
         if ![Method::GET, Method::HEAD].contains(request.method()) {
-            return http::not_allowed("GET, HEAD");
+            return http::method_not_allowed("GET, HEAD");
         }
-        let unavailable = |why: &str| http::plain(StatusCode::SERVICE_UNAVAILABLE, why);
-        let mut answer = match timeout(PATIENCE, self.picture()).await {
-            Ok(Ok(picture)) => {
-                let choice = Choice::read(request.uri().query().unwrap_or_default());
-                Response::new(page(&picture, &choice, here).into_string())
+        let unavailable =
+            |reason: &str| http::text_response(StatusCode::SERVICE_UNAVAILABLE, reason);
+        let mut response = match timeout(REPLY_TIMEOUT, self.current_dashboard()).await {
+            Ok(Ok(dashboard)) => {
+                let query = ServiceQuery::parse(request.uri().query().unwrap_or_default());
+                Response::new(render_page(&dashboard, &query, local_addr).into_string())
             }
-            Ok(Err(why)) => unavailable(&format!("{why}\n")),
+            Ok(Err(reason)) => unavailable(&format!("{reason}\n")),
             Err(_) => {
                 unavailable("the agent does not answer; `naru status` on its node says more\n")
             }
         };
-        let is_page = answer.status() == StatusCode::OK;
-        protect(answer.headers_mut(), is_page);
-        answer
+        let is_html = response.status() == StatusCode::OK;
+        set_response_headers(response.headers_mut(), is_html);
+        response
     }
 
-    /// The newest picture, or a new one where that is old.
-    async fn picture(&self) -> Result<Arc<Picture>, String> {
-        let mut last = self.last.lock().await;
-        let before = match &*last {
-            Some(seen) if Instant::now() < seen.until => return Ok(Arc::clone(&seen.picture)),
-            Some(seen) => Arc::clone(&seen.picture),
+    /// Returns the cached dashboard, or takes a new sample if the cache is stale.
+    async fn current_dashboard(&self) -> Result<Arc<Dashboard>, String> {
+        let mut cache = self.cache.lock().await;
+        let previous = match &*cache {
+            Some(cached) if Instant::now() < cached.fresh_until => {
+                return Ok(Arc::clone(&cached.dashboard));
+            }
+            Some(cached) => Arc::clone(&cached.dashboard),
             None => {
-                let first = Picture::new(self.sample().await?, None);
-                sleep(FIRST).await;
+                let first = Dashboard::new(self.fetch_sample().await?, None);
+                sleep(FIRST_SAMPLE_INTERVAL).await;
                 Arc::new(first)
             }
         };
-        let begun = Instant::now();
-        let picture = Arc::new(Picture::new(self.sample().await?, Some(&before)));
-        let at = Instant::now();
-        *last = Some(Seen {
-            picture: Arc::clone(&picture),
-            at,
-            until: at + INTERVAL.max(REST * (at - begun)),
+        let start = Instant::now();
+        let dashboard = Arc::new(Dashboard::new(self.fetch_sample().await?, Some(&previous)));
+        let created_at = Instant::now();
+        *cache = Some(CachedDashboard {
+            dashboard: Arc::clone(&dashboard),
+            created_at,
+            fresh_until: created_at + MIN_SAMPLE_INTERVAL.max(IDLE_FACTOR * (created_at - start)),
         });
-        let last = Arc::clone(&self.last);
+        let cache = Arc::clone(&self.cache);
         tokio::spawn(async move {
-            sleep(KEPT).await;
-            last.lock().await.take_if(|seen| seen.at == at);
+            sleep(CACHE_EVICTION_DELAY).await;
+            cache
+                .lock()
+                .await
+                .take_if(|cached| cached.created_at == created_at);
         });
-        Ok(picture)
+        Ok(dashboard)
     }
 
-    async fn sample(&self) -> Result<Sample, String> {
+    async fn fetch_sample(&self) -> Result<Sample, String> {
         let [status, services, backends] = Sample::REQUESTS;
-        let ask = async |request| Timed::now(server::ask(request, &self.calls).await);
-        Sample::read([ask(status).await, ask(services).await, ask(backends).await])
+        let send = async |request| {
+            Timestamped::now(server::dispatch_request(request, &self.requests).await)
+        };
+        Sample::from_replies([
+            send(status).await,
+            send(services).await,
+            send(backends).await,
+        ])
     }
 }
 
-/// Tells the browser to run nothing, and to load nothing, but what is in the page.
-fn protect(headers: &mut HeaderMap, is_page: bool) {
+/// Sets the security and content headers. The Content Security Policy allows only the page's own
+/// inline script and style.
+fn set_response_headers(headers: &mut HeaderMap, is_html: bool) {
     let hash = |text: &str| BASE64_STANDARD.encode(Sha256::digest(text));
     let policy = format!(
         "default-src 'none'; script-src 'sha256-{}'; style-src 'sha256-{}'; img-src data:; \
@@ -147,17 +163,22 @@ fn protect(headers: &mut HeaderMap, is_page: bool) {
     set(header::X_CONTENT_TYPE_OPTIONS, "nosniff");
     set(header::REFERRER_POLICY, "no-referrer");
     set(header::CACHE_CONTROL, "no-store");
-    // A browser would keep its place for seconds, and Prometheus would wait for one.
+    // An idle keep-alive connection would occupy one of the server's few client slots and could
+    // delay Prometheus.
     set(header::CONNECTION, "close");
     let same_origin = HeaderName::from_static("cross-origin-resource-policy");
     set(same_origin, "same-origin");
-    let kind = if is_page { "html" } else { "plain" };
+    let kind = if is_html { "html" } else { "plain" };
     set(header::CONTENT_TYPE, &format!("text/{kind}; charset=utf-8"));
 }
 
-fn page(of: &Picture, choice: &Choice, here: Option<SocketAddr>) -> Markup {
-    let node = &of.sample.status.is.node;
-    let alerts = overview::Alerts::new(of);
+fn render_page(
+    dashboard: &Dashboard,
+    query: &ServiceQuery,
+    local_addr: Option<SocketAddr>,
+) -> Markup {
+    let node = &dashboard.sample.status.value.node;
+    let alerts = overview::Alerts::new(dashboard);
     html! {
         (DOCTYPE)
         html lang="en" {
@@ -171,19 +192,19 @@ fn page(of: &Picture, choice: &Choice, here: Option<SocketAddr>) -> Markup {
             }
             body {
                 a.skip href="#services" { "Skip to the services" }
-                (symbols())
+                (render_icon_definitions())
                 header {
                     h1 { "Naru " span.soft { "on " } (node) }
                     button #pause type="button" hidden { "Pause" }
                 }
                 p #silence role="alert" hidden {}
                 main {
-                    (alerts.section())
-                    (nodes::section(of, here))
-                    (overview::traffic(of))
-                    (overview::routers(of))
-                    (services::section(of, choice))
-                    (overview::about(of))
+                    (alerts.render_section())
+                    (nodes::render_section(dashboard, local_addr))
+                    (overview::render_traffic(dashboard))
+                    (overview::render_bgp_sessions(dashboard))
+                    (services::render_section(dashboard, query))
+                    (overview::render_footer(dashboard))
                 }
                 script { (PreEscaped(SCRIPT)) }
             }
@@ -191,8 +212,9 @@ fn page(of: &Picture, choice: &Choice, here: Option<SocketAddr>) -> Markup {
     }
 }
 
-/// The signs of the page. Each has a shape of its own, so none needs its colour.
-fn symbols() -> Markup {
+/// Renders the SVG definitions of the status icons. Each icon has a distinct shape, so it is
+/// recognisable without colour.
+fn render_icon_definitions() -> Markup {
     html! {
         svg.symbols aria-hidden="true" {
             symbol #ready viewBox="0 0 12 12" { circle cx="6" cy="6" r="5" {} }
@@ -217,8 +239,9 @@ fn symbols() -> Markup {
     }
 }
 
-/// One of the [`symbols`], for the eye alone: words beside it say the same.
-fn sign(name: &str) -> Markup {
+/// Renders one of the icons from [`render_icon_definitions`]. It is hidden from screen readers,
+/// because the adjacent text gives the same information.
+fn render_icon(name: &str) -> Markup {
     html! { svg class={ "sign " (name) } aria-hidden="true" { use href={ "#" (name) } {} } }
 }
 

@@ -1,4 +1,4 @@
-//! The nodes, with the addresses and the backends on each.
+//! The status page's section on nodes, with the VIPs and backends of each node.
 
 use std::{
     collections::BTreeMap,
@@ -8,122 +8,134 @@ use std::{
 use maud::{Markup, html};
 
 use super::{
-    services::{Choice, backend_sign},
-    sign,
+    render_icon,
+    services::{ServiceQuery, backend_icon},
 };
 use crate::{
     control::Backend,
-    observe::dashboard::{Picture, format::counted},
+    observe::dashboard::{Dashboard, format::format_count},
 };
 
-/// So many addresses of a node are listed at most.
-const LISTED: usize = 8;
-/// So many backends of a node are drawn one by one.
-const DRAWN: usize = 12;
+/// Maximum number of VIPs listed for a node.
+const MAX_LISTED_VIPS: usize = 8;
+/// Maximum number of a node's backends that get one icon each. Above this, counts are shown
+/// instead.
+const MAX_BACKEND_ICONS: usize = 12;
 
 #[derive(Default)]
-struct Node<'a> {
-    /// What gossip says of it.
+struct NodeSummary<'a> {
+    /// The node's gossip state, such as `ready` or `lost`. `None` if no agent is known on the node.
     state: Option<&'a str>,
-    gossips: Option<SocketAddr>,
-    announces: Vec<IpAddr>,
+    gossip_address: Option<SocketAddr>,
+    announced_vips: Vec<IpAddr>,
     backends: BTreeMap<SocketAddr, &'a Backend>,
 }
 
-fn nodes(of: &Picture) -> BTreeMap<&str, Node<'_>> {
-    let status = &of.sample.status.is;
-    let mut nodes: BTreeMap<&str, Node<'_>> = BTreeMap::new();
+fn summarize_nodes(dashboard: &Dashboard) -> BTreeMap<&str, NodeSummary<'_>> {
+    let status = &dashboard.sample.status.value;
+    let mut nodes: BTreeMap<&str, NodeSummary<'_>> = BTreeMap::new();
     nodes.entry(&status.node).or_default().state = Some("ready");
     if let Some(gossip) = &status.gossip {
-        for (name, it) in &gossip.members {
+        for (name, member) in &gossip.members {
             let node = nodes.entry(name).or_default();
-            (node.state, node.gossips) = (Some(it.state.as_str()), Some(it.address));
+            (node.state, node.gossip_address) = (Some(member.state.as_str()), Some(member.address));
         }
         for name in &gossip.lost {
             nodes.entry(name).or_default().state = Some("lost");
         }
     }
-    for (ip, held) in &of.owners {
-        if let Some(owner) = &held.owner {
-            nodes.entry(owner).or_default().announces.push(*ip);
+    for (ip, ownership) in &dashboard.owners {
+        if let Some(owner) = &ownership.owner {
+            nodes.entry(owner).or_default().announced_vips.push(*ip);
         }
     }
-    for it in &of.sample.backends.is {
-        if let Some(name) = &it.node {
+    for backend in &dashboard.sample.backends.value {
+        if let Some(name) = &backend.node {
             let node = nodes.entry(name).or_default();
-            node.backends.insert(it.address, it);
+            node.backends.insert(backend.address, backend);
         }
     }
     nodes
 }
 
-pub(super) fn section(of: &Picture, here: Option<SocketAddr>) -> Markup {
-    let nodes = nodes(of);
-    let this = of.sample.status.is.node.as_str();
-    // The agents of a cluster have the same flags, so each serves its page at the same port.
-    let port = here.filter(|it| !it.ip().is_loopback()).map(|it| it.port());
-    let none = match of.sample.status.is.routers.is_empty() {
+pub(super) fn render_section(dashboard: &Dashboard, local_addr: Option<SocketAddr>) -> Markup {
+    let nodes = summarize_nodes(dashboard);
+    let local_node = dashboard.sample.status.value.node.as_str();
+    // Assume that all agents of a cluster run with the same flags, and so serve their pages on the
+    // same port.
+    let port = local_addr
+        .filter(|address| !address.ip().is_loopback())
+        .map(|address| address.port());
+    let no_vips_text = match dashboard.sample.status.value.bgp_sessions.is_empty() {
         true => "no address",
-        // What other nodes tell their routers is not known here.
+        // This node does not know which VIPs other nodes advertise by BGP.
         false => "no address by ARP or NDP",
     };
-    let page = |it: &Node<'_>| Some(SocketAddr::new(it.gossips?.ip(), port?));
+    let page_address =
+        |node: &NodeSummary<'_>| Some(SocketAddr::new(node.gossip_address?.ip(), port?));
     html! {
         section aria-labelledby="nodes" {
             h2 #nodes { "Nodes " span.soft { (nodes.len()) } }
             ul.nodes {
-                @for (name, it) in &nodes {
-                    li data-key=(name) { (card(name, it, *name == this, page(it), none)) }
+                @for (name, node) in &nodes {
+                    li data-key=(name) { (render_node_card(name, node, *name == local_node, page_address(node), no_vips_text)) }
                 }
             }
         }
     }
 }
 
-fn card(name: &str, it: &Node<'_>, is_this: bool, page: Option<SocketAddr>, none: &str) -> Markup {
-    let (mark, state) = match it.state {
+fn render_node_card(
+    name: &str,
+    node: &NodeSummary<'_>,
+    is_local: bool,
+    page_address: Option<SocketAddr>,
+    no_vips_text: &str,
+) -> Markup {
+    let (icon, state) = match node.state {
         Some(state @ "ready") => ("ready", state),
         Some("lost") => ("fails", "does not answer"),
         Some(state @ "leaving") => ("leaves", state),
         Some(state) => ("waits", state),
         None => ("waits", "no agent seen"),
     };
-    let more = it.announces.len().saturating_sub(LISTED);
+    let more = node.announced_vips.len().saturating_sub(MAX_LISTED_VIPS);
     html! {
         h3 {
-            (sign(mark))
-            @match page.filter(|_| !is_this) {
-                Some(at) => a href={ "http://" (at) "/" } { (name) },
+            (render_icon(icon))
+            @match page_address.filter(|_| !is_local) {
+                Some(address) => a href={ "http://" (address) "/" } { (name) },
                 None => (name),
             }
-            " " span.soft { (state) @if is_this { ", this node" } }
+            " " span.soft { (state) @if is_local { ", this node" } }
         }
         p {
-            span.soft { "announces " @if it.announces.is_empty() { (none) } }
-            @for ip in it.announces.iter().take(LISTED) { span.address { (ip) } " " }
-            @if more > 0 { a href=(Choice::of(name)) { "and " (more) " more" } }
+            span.soft { "announces " @if node.announced_vips.is_empty() { (no_vips_text) } }
+            @for ip in node.announced_vips.iter().take(MAX_LISTED_VIPS) { span.address { (ip) } " " }
+            @if more > 0 { a href=(ServiceQuery::url_for_filter(name)) { "and " (more) " more" } }
         }
-        p { (backends(it)) }
+        p { (render_backend_icons(node)) }
     }
 }
 
-/// The backends on a node, those that fail first: one by one, or how many there are of each kind.
-fn backends(it: &Node<'_>) -> Markup {
-    let mut kinds: BTreeMap<&str, usize> = BTreeMap::new();
-    for it in it.backends.values() {
-        *kinds.entry(backend_sign(it)).or_default() += 1;
+/// Renders a node's backends, failing ones first: one icon for each, or a count for each state if
+/// there are many.
+fn render_backend_icons(node: &NodeSummary<'_>) -> Markup {
+    let mut counts_by_icon: BTreeMap<&str, usize> = BTreeMap::new();
+    for backend in node.backends.values() {
+        *counts_by_icon.entry(backend_icon(backend)).or_default() += 1;
     }
-    let all = it.backends.len();
-    let failing = kinds.get("fails").copied().unwrap_or_default();
+    let total = node.backends.len();
+    let failing = counts_by_icon.get("fails").copied().unwrap_or_default();
     html! {
-        @for (mark, count) in &kinds {
-            @if all > DRAWN { (sign(mark)) (count) " " }
-            @else { @for _ in 0..*count { (sign(mark)) } }
+        @for (icon, count) in &counts_by_icon {
+            @if total > MAX_BACKEND_ICONS { (render_icon(icon)) (count) " " }
+            @else { @for _ in 0..*count { (render_icon(icon)) } }
         }
         span.soft {
-            @if all == 0 { "no backends" }
-            @else if all > DRAWN { "of " (counted(all as u64, "backend")) }
-            @else { (counted(all as u64, "backend")) }
+            @if total == 0 { "no backends" }
+            @else if total > MAX_BACKEND_ICONS { "of " (format_count(total as u64, "backend")) }
+            @else { (format_count(total as u64, "backend")) }
             @if failing > 0 { ", " strong { (failing) " failing" } }
         }
     }

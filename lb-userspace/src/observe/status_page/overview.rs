@@ -1,68 +1,71 @@
-//! Trouble, and what goes through this node.
+//! The status page's sections on alerts, total traffic and BGP sessions, and its footer.
 
 use k8s_openapi::jiff::Timestamp;
 use maud::{Markup, html};
 
-use super::sign;
+use super::render_icon;
 use crate::observe::dashboard::{
-    Picture, Rates,
-    format::{counted, short, source_state, span},
+    Dashboard, Rates,
+    format::{format_count, format_duration, format_si, format_source_state},
 };
 
-/// So many messages of a kind are shown at most.
-const LISTED: usize = 5;
+/// Maximum number of messages shown for each severity.
+const MAX_LISTED_MESSAGES: usize = 5;
 
-/// What the administrator should know, the worst first.
+/// The problems, warnings and notes shown at the top of the status page.
 pub(super) struct Alerts<'a> {
-    troubles: Vec<&'a str>,
+    problems: Vec<&'a str>,
     warnings: Vec<String>,
     notes: &'a [String],
 }
 
 impl<'a> Alerts<'a> {
-    pub(super) fn new(of: &'a Picture) -> Self {
-        let status = &of.sample.status.is;
-        let troubles = status.troubles.iter().map(|it| it.text.as_str());
-        let troubles: Vec<_> = troubles
+    pub(super) fn new(dashboard: &'a Dashboard) -> Self {
+        let status = &dashboard.sample.status.value;
+        let problems = status
+            .problems
+            .iter()
+            .map(|problem| problem.message.as_str());
+        let problems: Vec<_> = problems
             .chain(status.source.problems.iter().map(String::as_str))
             .collect();
-        let mut warnings = of.warnings();
-        // Troubles begin with the warning that they are about.
-        warnings.retain(|it| !troubles.iter().any(|trouble| trouble.starts_with(it)));
+        let mut warnings = dashboard.warnings();
+        // Drop the warnings that a problem repeats at the start of its message.
+        warnings.retain(|warning| !problems.iter().any(|problem| problem.starts_with(warning)));
         Self {
-            troubles,
+            problems,
             warnings,
             notes: &status.source.notes,
         }
     }
 
-    /// In a few words.
+    /// Returns a short summary for the page title and heading, such as `2 problems, 1 warning`.
     pub(super) fn summary(&self) -> String {
-        let troubles = counted(self.troubles.len() as u64, "problem");
-        let warnings = counted(self.warnings.len() as u64, "warning");
-        match (self.troubles.is_empty(), self.warnings.is_empty()) {
+        let problems = format_count(self.problems.len() as u64, "problem");
+        let warnings = format_count(self.warnings.len() as u64, "warning");
+        match (self.problems.is_empty(), self.warnings.is_empty()) {
             (true, true) => "No problems".to_owned(),
             (true, false) => warnings,
-            (false, true) => troubles,
-            (false, false) => format!("{troubles}, {warnings}"),
+            (false, true) => problems,
+            (false, false) => format!("{problems}, {warnings}"),
         }
     }
 
-    pub(super) fn section(&self) -> Markup {
-        let (mark, class) = match (self.troubles.is_empty(), self.warnings.is_empty()) {
+    pub(super) fn render_section(&self) -> Markup {
+        let (icon, class) = match (self.problems.is_empty(), self.warnings.is_empty()) {
             (true, true) => ("well", "calm"),
             (true, false) => ("warns", "odd"),
             (false, _) => ("fails", "bad"),
         };
         html! {
             section.alerts.(class) aria-labelledby="alerts" {
-                div role="status" { h2 #alerts { (sign(mark)) (self.summary()) } }
-                (list("fails", &self.troubles))
-                (list("warns", &self.warnings))
+                div role="status" { h2 #alerts { (render_icon(icon)) (self.summary()) } }
+                (render_message_list("fails", &self.problems))
+                (render_message_list("warns", &self.warnings))
                 @if !self.notes.is_empty() {
                     details data-key="notes" {
-                        summary { (counted(self.notes.len() as u64, "note")) " about the source" }
-                        (list("waits", self.notes))
+                        summary { (format_count(self.notes.len() as u64, "note")) " about the source" }
+                        (render_message_list("waits", self.notes))
                     }
                 }
             }
@@ -70,14 +73,14 @@ impl<'a> Alerts<'a> {
     }
 }
 
-/// The first messages of a kind.
-fn list(mark: &str, messages: &[impl AsRef<str>]) -> Markup {
-    let more = messages.len().saturating_sub(LISTED);
+/// Renders the first few messages as a list, each with the given icon.
+fn render_message_list(icon: &str, messages: &[impl AsRef<str>]) -> Markup {
+    let more = messages.len().saturating_sub(MAX_LISTED_MESSAGES);
     html! {
         @if !messages.is_empty() {
             ul {
-                @for it in messages.iter().take(LISTED) {
-                    li { (sign(mark)) span { (prose(it.as_ref())) } }
+                @for message in messages.iter().take(MAX_LISTED_MESSAGES) {
+                    li { (render_icon(icon)) span { (render_inline_code(message.as_ref())) } }
                 }
                 @if more > 0 { li { span { "and " (more) " more: see " code { "naru status" } } } }
             }
@@ -85,8 +88,8 @@ fn list(mark: &str, messages: &[impl AsRef<str>]) -> Markup {
     }
 }
 
-/// A message, whose commands stand between backticks.
-fn prose(text: &str) -> Markup {
+/// Renders a message, with the text between backticks formatted as code.
+fn render_inline_code(text: &str) -> Markup {
     html! {
         @for (index, part) in text.split('`').enumerate() {
             @if index % 2 == 1 { code { (part) } } @else { (part) }
@@ -94,47 +97,62 @@ fn prose(text: &str) -> Markup {
     }
 }
 
-/// So many things in a second: `1.2k flows/s`. No line ends between number and unit.
-pub(super) fn count(value: Option<f64>, unit: &str) -> String {
+/// Formats a rate such as `1.2k flows/s`, with a non-breaking space before the unit.
+pub(super) fn format_rate(value: Option<f64>, unit: &str) -> String {
     value.map_or_else(
         || "–".to_owned(),
-        |it| format!("{}\u{a0}{unit}/s", short(it)),
+        |rate| format!("{}\u{a0}{unit}/s", format_si(rate)),
     )
 }
 
-/// So many bits in a second: `1.2 Mbit/s`.
-pub(super) fn bits(value: Option<f64>) -> String {
-    let text = value.map_or_else(|| "–".to_owned(), short);
-    let digits = text.trim_end_matches(|it: char| it.is_ascii_alphabetic());
+/// Formats a bit rate such as `1.2 Mbit/s`.
+pub(super) fn format_bit_rate(value: Option<f64>) -> String {
+    let text = value.map_or_else(|| "–".to_owned(), format_si);
+    let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let prefix = text.get(digits.len()..).unwrap_or_default();
     format!("{digits}\u{a0}{prefix}bit/s")
 }
 
-/// What goes through this node. The script draws how each value has changed.
-pub(super) fn traffic(of: &Picture) -> Markup {
-    let rate = |it: fn(Rates) -> f64| of.total.map(it);
-    let (came, went) = (rate(|it| it.bits_in), rate(|it| it.bits_out));
-    let flows = rate(|it| it.flows);
+/// Renders this node's total traffic rates. The page's script draws the history of each value.
+pub(super) fn render_traffic(dashboard: &Dashboard) -> Markup {
+    let rate = |select: fn(Rates) -> f64| dashboard.total_rates.map(select);
+    let (bits_in, bits_out) = (rate(|rates| rates.bits_in), rate(|rates| rates.bits_out));
+    let flows = rate(|rates| rates.flows);
     let packets = [
-        rate(|it| it.packets_in),
-        rate(|it| it.packets_out),
-        of.drops,
+        rate(|rates| rates.packets_in),
+        rate(|rates| rates.packets_out),
+        dashboard.drop_rate,
     ];
-    let [packets_in, packets_out, dropped] = packets.map(|it| count(it, "packets"));
+    let [packets_in, packets_out, dropped] = packets.map(|rate| format_rate(rate, "packets"));
     let tiles = [
-        ("From clients", came, bits(came), packets_in),
-        ("To clients", went, bits(went), packets_out),
-        ("New flows", flows, count(flows, "flows"), String::new()),
-        ("Dropped", of.drops, dropped, String::new()),
+        (
+            "From clients",
+            bits_in,
+            format_bit_rate(bits_in),
+            packets_in,
+        ),
+        (
+            "To clients",
+            bits_out,
+            format_bit_rate(bits_out),
+            packets_out,
+        ),
+        (
+            "New flows",
+            flows,
+            format_rate(flows, "flows"),
+            String::new(),
+        ),
+        ("Dropped", dashboard.drop_rate, dropped, String::new()),
     ];
     html! {
         section aria-labelledby="traffic" {
-            h2 #traffic { "Traffic through " (of.sample.status.is.node) }
+            h2 #traffic { "Traffic through " (dashboard.sample.status.value.node) }
             dl.tiles {
-                @for (name, value, main, more) in tiles {
+                @for (name, value, primary, secondary) in tiles {
                     div {
                         dt { (name) }
-                        dd { strong { (main) } " " span.soft { (more) }
+                        dd { strong { (primary) } " " span.soft { (secondary) }
                             svg.history data-value=[value] aria-hidden="true"
                                 viewBox="0 0 59 20" preserveAspectRatio="none" { polyline {} } }
                     }
@@ -144,21 +162,21 @@ pub(super) fn traffic(of: &Picture) -> Markup {
     }
 }
 
-/// The routers that this node speaks BGP to, where there are any.
-pub(super) fn routers(of: &Picture) -> Markup {
-    let status = &of.sample.status.is;
+/// Renders this node's BGP sessions, or nothing if there are none.
+pub(super) fn render_bgp_sessions(dashboard: &Dashboard) -> Markup {
+    let status = &dashboard.sample.status.value;
     html! {
-        @if !status.routers.is_empty() {
+        @if !status.bgp_sessions.is_empty() {
             section aria-labelledby="routers" {
                 h2 #routers { "Routers of " (status.node) " by BGP" }
                 ul.plain {
-                    @for it in &status.routers {
+                    @for session in &status.bgp_sessions {
                         li {
-                            (sign(if it.established { "ready" } else { "fails" }))
-                            strong { (it.name) } " " (it.address) ": "
-                            (if it.established { "established" } else { "down" })
-                            " for " (span(it.since)) ", " (counted(it.routes as u64, "route"))
-                            @if let Some(error) = &it.error { "; " (error) }
+                            (render_icon(if session.established { "ready" } else { "fails" }))
+                            strong { (session.name) } " " (session.address) ": "
+                            (if session.established { "established" } else { "down" })
+                            " for " (format_duration(session.state_age_secs)) ", " (format_count(session.advertised_routes as u64, "route"))
+                            @if let Some(error) = &session.error { "; " (error) }
                         }
                     }
                 }
@@ -167,17 +185,23 @@ pub(super) fn routers(of: &Picture) -> Markup {
     }
 }
 
-/// What else is good to know of this agent.
-pub(super) fn about(of: &Picture) -> Markup {
-    let status = &of.sample.status.is;
+/// Renders the footer with the agent's version, uptime, interfaces and configuration source.
+pub(super) fn render_footer(dashboard: &Dashboard) -> Markup {
+    let status = &dashboard.sample.status.value;
     let devices = status.attachments.iter();
-    let devices = devices.map(|it| format!(", {} (XDP: {})", it.interface, it.xdp()));
+    let devices = devices.map(|attachment| {
+        format!(
+            ", {} (XDP: {})",
+            attachment.interface,
+            attachment.xdp_mode_name()
+        )
+    });
     let now = Timestamp::now().strftime("%Y-%m-%d %H:%M:%S UTC");
     html! {
         footer {
-            p { "Naru " (status.version) " on " (status.node) ", up " (span(status.uptime))
+            p { "Naru " (status.version) " on " (status.node) ", up " (format_duration(status.uptime))
                 (devices.collect::<String>()) ". "
-                "Source: " (status.source.from) ", " (source_state(&status.source)) "." }
+                "Source: " (status.source.description) ", " (format_source_state(&status.source)) "." }
             p { "As of " time { (now.to_string()) } ". This page changes nothing. "
                 "On a node, " code { "naru top" } " and " code { "naru status" } " show more." }
         }

@@ -1,4 +1,4 @@
-//! The services, a page of them at a time.
+//! The status page's table of services, with filtering, sorting and pagination.
 
 use std::{
     cmp::Reverse,
@@ -10,177 +10,188 @@ use lb_source::flags::Vip;
 use maud::{Markup, html};
 
 use super::{
-    overview::{bits, count},
-    sign,
+    overview::{format_bit_rate, format_rate},
+    render_icon,
 };
 use crate::{
     control::{Backend, Service},
-    observe::dashboard::{Picture, Rates, addresses, format::counted},
+    observe::dashboard::{Dashboard, Rates, format::format_count, service_vips},
 };
 
-/// Services on a page.
-const PAGE: usize = 25;
-/// Nodes whose backends are drawn beside a service.
-const NODES: usize = 6;
-/// Backends that are drawn of each of these.
-const DRAWN: usize = 8;
-/// Backends that are listed of a service.
-const LISTED: usize = 20;
+/// Number of services on one page.
+const SERVICES_PER_PAGE: usize = 25;
+/// Maximum number of nodes whose backend icons are shown in a service's row.
+const MAX_NODES_PER_ROW: usize = 6;
+/// Maximum number of backend icons for each node in a service's row.
+const MAX_ICONS_PER_NODE: usize = 8;
+/// Maximum number of backends in a service's expanded list.
+const MAX_LISTED_BACKENDS: usize = 20;
 
-/// Which services to show: the query of the page's address.
+/// The filter, sort order and page number of the service table, parsed from the URL's query string.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Choice {
-    /// Text that they have.
-    text: String,
-    /// Whether the busiest come first, rather than those in trouble.
-    busiest: bool,
-    /// Pages before this one.
-    skipped: usize,
+pub(super) struct ServiceQuery {
+    /// The text that a service must contain to be shown.
+    filter: String,
+    /// Whether to sort by traffic, instead of listing services with problems first.
+    busiest_first: bool,
+    /// The zero-based index of the page to show.
+    page_index: usize,
 }
 
-/// All that is known under one name.
+/// The data for one row of the service table: all listings and backends that have the same service
+/// name.
 #[derive(Default)]
-struct Group<'a> {
+struct ServiceRow<'a> {
     ports: Vec<&'a Service>,
-    /// None before there are any.
+    /// The summed rates of the service. `None` until two samples have been taken.
     rates: Option<Rates>,
     backends: Vec<(&'a Backend, Option<Rates>)>,
-    /// No client is served.
-    in_trouble: bool,
+    /// Whether a problem prevents the service's clients from being served.
+    has_problem: bool,
 }
 
-// === impl Choice ===
+// === impl ServiceQuery ===
 
-impl Choice {
-    pub(super) fn read(query: &str) -> Self {
-        let mut choice = Self::default();
-        for (name, value) in form_urlencoded::parse(query.as_bytes()) {
+impl ServiceQuery {
+    pub(super) fn parse(query_string: &str) -> Self {
+        let mut query = Self::default();
+        for (name, value) in form_urlencoded::parse(query_string.as_bytes()) {
             match &*name {
-                "q" => choice.text = value.trim().to_owned(),
-                "sort" => choice.busiest = value == "busiest",
-                // Who writes nonsense gets the first page.
-                "page" => choice.skipped = value.parse::<usize>().unwrap_or(1).saturating_sub(1),
+                "q" => query.filter = value.trim().to_owned(),
+                "sort" => query.busiest_first = value == "busiest",
+                // An invalid page number selects the first page.
+                "page" => query.page_index = value.parse::<usize>().unwrap_or(1).saturating_sub(1),
                 _ => {}
             }
         }
-        choice
+        query
     }
 
-    /// The address of all services with this text.
-    pub(super) fn of(text: &str) -> String {
-        let text = text.to_owned();
-        let choice = Self {
-            text,
+    /// Returns the URL of the service table filtered by `filter`.
+    pub(super) fn url_for_filter(filter: &str) -> String {
+        let filter = filter.to_owned();
+        let query = Self {
+            filter,
             ..Self::default()
         };
-        choice.link()
+        query.to_url()
     }
 
-    fn link(&self) -> String {
+    fn to_url(&self) -> String {
         let mut query = Serializer::for_suffix(String::from("/?"), 2);
-        if !self.text.is_empty() {
-            query.append_pair("q", &self.text);
+        if !self.filter.is_empty() {
+            query.append_pair("q", &self.filter);
         }
-        if self.busiest {
+        if self.busiest_first {
             query.append_pair("sort", "busiest");
         }
-        if self.skipped > 0 {
-            query.append_pair("page", &(self.skipped + 1).to_string());
+        if self.page_index > 0 {
+            query.append_pair("page", &(self.page_index + 1).to_string());
         }
         query.finish() + "#services"
     }
 
-    fn with(&self, busiest: bool, skipped: usize) -> String {
-        let text = self.text.clone();
-        let choice = Self {
-            text,
-            busiest,
-            skipped,
+    fn url_with_order_and_page(&self, busiest_first: bool, page_index: usize) -> String {
+        let filter = self.filter.clone();
+        let query = Self {
+            filter,
+            busiest_first,
+            page_index,
         };
-        choice.link()
+        query.to_url()
     }
 }
 
-// === impl Group ===
+// === impl ServiceRow ===
 
-impl<'a> Group<'a> {
-    /// All, by name.
-    fn all(of: &'a Picture) -> BTreeMap<&'a str, Self> {
-        let mut groups: BTreeMap<&str, Self> = BTreeMap::new();
-        let sample = &of.sample;
-        let troubled = sample.status.is.troubles.iter();
-        let troubled: BTreeSet<&str> = troubled.map(|it| it.subject.as_str()).collect();
-        for (it, rates) in sample.services.is.iter().zip(&of.services) {
-            let group = groups.entry(&it.name).or_default();
-            group.ports.push(it);
-            let rates = group.rates.into_iter().chain(*rates);
-            group.rates = Some(Rates::sum(rates)).filter(|_| of.total.is_some());
-            group.in_trouble |= it.without_address.is_some()
-                || troubled.contains(it.name.as_str())
-                || addresses(it)
+impl<'a> ServiceRow<'a> {
+    /// Builds the rows of all services, keyed by service name.
+    fn build_all(dashboard: &'a Dashboard) -> BTreeMap<&'a str, Self> {
+        let mut rows: BTreeMap<&str, Self> = BTreeMap::new();
+        let sample = &dashboard.sample;
+        let problem_subjects = sample.status.value.problems.iter();
+        let problem_subjects: BTreeSet<&str> = problem_subjects
+            .map(|problem| problem.subject.as_str())
+            .collect();
+        for (service, rates) in sample.services.value.iter().zip(&dashboard.service_rates) {
+            let row = rows.entry(&service.name).or_default();
+            row.ports.push(service);
+            let rates = row.rates.into_iter().chain(*rates);
+            row.rates = Some(Rates::sum(rates)).filter(|_| dashboard.total_rates.is_some());
+            row.has_problem |= service.no_address_reason.is_some()
+                || problem_subjects.contains(service.name.as_str())
+                || service_vips(service)
                     .iter()
-                    .any(|ip| troubled.contains(ip.to_string().as_str()));
+                    .any(|ip| problem_subjects.contains(ip.to_string().as_str()));
         }
-        for (it, rates) in sample.backends.is.iter().zip(&of.backends) {
-            if let Some(group) = groups.get_mut(it.service.as_str()) {
-                group.backends.push((it, *rates));
+        for (backend, rates) in sample.backends.value.iter().zip(&dashboard.backend_rates) {
+            if let Some(row) = rows.get_mut(backend.service.as_str()) {
+                row.backends.push((backend, *rates));
             }
         }
-        for group in groups.values_mut() {
-            group
-                .backends
-                .sort_by_key(|(it, _)| (backend_sign(it), it.address));
+        for row in rows.values_mut() {
+            row.backends
+                .sort_by_key(|(backend, _)| (backend_icon(backend), backend.address));
         }
-        groups
+        rows
     }
 
-    /// Where clients reach it, and which node announces that.
-    fn frontends(&self, of: &'a Picture) -> Vec<(&'a str, Option<&'a str>)> {
-        let own = self.ports.iter().flat_map(|service| {
-            let on_node = |Vip(it): &Vip| Some(it.addr.port()) == service.node_port;
+    /// Returns the service's VIP frontends, each with the node that announces it.
+    fn frontends_with_owners(&self, dashboard: &'a Dashboard) -> Vec<(&'a str, Option<&'a str>)> {
+        let vip_frontends = self.ports.iter().flat_map(|service| {
+            let is_node_port =
+                |Vip(frontend): &Vip| Some(frontend.addr.port()) == service.node_port;
             let parsed = service.frontends.iter();
-            let parsed = parsed.filter_map(|it| Some((it.as_str(), it.parse::<Vip>().ok()?)));
-            parsed.filter(move |(_, it)| !on_node(it))
+            let parsed = parsed.filter_map(|text| Some((text.as_str(), text.parse::<Vip>().ok()?)));
+            parsed.filter(move |(_, vip)| !is_node_port(vip))
         });
-        own.map(|(text, Vip(it))| {
-            let held = of.owners.get(&it.addr.ip());
-            let owner = held.and_then(|it| it.owner.as_deref());
-            (text.strip_suffix("/tcp").unwrap_or(text), owner)
-        })
-        .collect()
+        vip_frontends
+            .map(|(text, Vip(frontend))| {
+                let ownership = dashboard.owners.get(&frontend.addr.ip());
+                let owner = ownership.and_then(|ownership| ownership.owner.as_deref());
+                (text.strip_suffix("/tcp").unwrap_or(text), owner)
+            })
+            .collect()
     }
 
-    /// Both ways, in a second.
-    fn bits(&self) -> f64 {
-        self.rates.map_or(0.0, |it| it.bits_in + it.bits_out)
+    /// Returns the service's bits per second, summed over both directions.
+    fn total_bit_rate(&self) -> f64 {
+        self.rates
+            .map_or(0.0, |rates| rates.bits_in + rates.bits_out)
     }
 
-    fn failing(&self) -> usize {
-        let signs = self.backends.iter().map(|(it, _)| backend_sign(it));
-        signs.filter(|it| *it == "fails").count()
+    fn failing_backend_count(&self) -> usize {
+        let icons = self
+            .backends
+            .iter()
+            .map(|(backend, _)| backend_icon(backend));
+        icons.filter(|icon| *icon == "fails").count()
     }
 
-    /// Whether a name, an address or a node has the text, in lower case.
-    fn has(&self, name: &str, text: &str, of: &Picture) -> bool {
-        let has = |it: &str| it.to_lowercase().contains(text);
+    /// Checks whether the service's name, or one of its addresses, pods or nodes, contains the
+    /// lower-case `filter`.
+    fn matches_filter(&self, name: &str, filter: &str, dashboard: &Dashboard) -> bool {
+        let contains = |text: &str| text.to_lowercase().contains(filter);
         let mut backends = self.backends.iter();
-        let mut frontends = self.ports.iter().flat_map(|it| &it.frontends);
-        has(name)
-            || frontends.any(|it| has(it))
+        let mut frontends = self.ports.iter().flat_map(|service| &service.frontends);
+        contains(name)
+            || frontends.any(|frontend| contains(frontend))
             || self
-                .frontends(of)
+                .frontends_with_owners(dashboard)
                 .iter()
-                .any(|(_, owner)| owner.is_some_and(has))
-            || backends.any(|(it, _)| {
-                let words = [&it.name, &it.node].into_iter().flatten();
-                has(&it.address.to_string()) || words.into_iter().any(|it| has(it))
+                .any(|(_, owner)| owner.is_some_and(contains))
+            || backends.any(|(backend, _)| {
+                let names = [&backend.name, &backend.node].into_iter().flatten();
+                contains(&backend.address.to_string())
+                    || names.into_iter().any(|name| contains(name))
             })
     }
 }
 
-/// The [`super::symbols`] of a backend. Those that fail come first in the order of names.
-pub(super) fn backend_sign(it: &Backend) -> &'static str {
-    match it.condition.as_str() {
+/// Returns the name of the icon for a backend's condition. `fails` sorts first alphabetically,
+/// which the callers rely on.
+pub(super) fn backend_icon(backend: &Backend) -> &'static str {
+    match backend.condition.as_str() {
         "ready" => "ready",
         "backup" => "waits",
         "draining" | "drained" => "leaves",
@@ -188,81 +199,99 @@ pub(super) fn backend_sign(it: &Backend) -> &'static str {
     }
 }
 
-pub(super) fn section(of: &Picture, choice: &Choice) -> Markup {
-    let mut groups: Vec<_> = Group::all(of).into_iter().collect();
-    let all = groups.len();
-    let text = choice.text.to_lowercase();
-    groups.retain(|(name, it)| text.is_empty() || it.has(name, &text, of));
-    match choice.busiest {
-        true => groups.sort_by(|(_, a), (_, b)| b.bits().total_cmp(&a.bits())),
-        false => groups.sort_by_key(|(_, it)| Reverse((it.in_trouble, it.failing() > 0))),
+pub(super) fn render_section(dashboard: &Dashboard, query: &ServiceQuery) -> Markup {
+    let mut rows: Vec<_> = ServiceRow::build_all(dashboard).into_iter().collect();
+    let total = rows.len();
+    let filter = query.filter.to_lowercase();
+    rows.retain(|(name, row)| filter.is_empty() || row.matches_filter(name, &filter, dashboard));
+    match query.busiest_first {
+        true => rows.sort_by(|(_, a), (_, b)| b.total_bit_rate().total_cmp(&a.total_bit_rate())),
+        false => {
+            rows.sort_by_key(|(_, row)| Reverse((row.has_problem, row.failing_backend_count() > 0)))
+        }
     }
-    let most = groups.iter().map(|(_, it)| it.bits()).fold(0.0, f64::max);
-    let pages = groups.len().div_ceil(PAGE).max(1);
-    let skipped = choice.skipped.min(pages - 1);
-    let found = groups.len();
-    let shown = groups.into_iter().skip(skipped * PAGE).take(PAGE);
+    let max_bit_rate = rows
+        .iter()
+        .map(|(_, row)| row.total_bit_rate())
+        .fold(0.0, f64::max);
+    let pages = rows.len().div_ceil(SERVICES_PER_PAGE).max(1);
+    let page_index = query.page_index.min(pages - 1);
+    let match_count = rows.len();
+    let page_rows = rows
+        .into_iter()
+        .skip(page_index * SERVICES_PER_PAGE)
+        .take(SERVICES_PER_PAGE);
     html! {
         section aria-labelledby="services" {
-            h2 #services { "Services " span.soft { (counted(all as u64, "port")) } }
-            @if all == 0 { (nothing(of)) } @else {
-                (controls(choice))
-                @if found == 0 { p { "None of them has “" (choice.text) "”. "
-                    a href=(Choice::default().link()) { "Show all" } } }
-                @else { (table(shown, most, of)) }
-                @if pages > 1 { (turn(choice, skipped, pages, found)) }
+            h2 #services { "Services " span.soft { (format_count(total as u64, "port")) } }
+            @if total == 0 { (render_empty_hint(dashboard)) } @else {
+                (render_controls(query))
+                @if match_count == 0 { p { "None of them has “" (query.filter) "”. "
+                    a href=(ServiceQuery::default().to_url()) { "Show all" } } }
+                @else { (render_table(page_rows, max_bit_rate, dashboard)) }
+                @if pages > 1 { (render_pagination(query, page_index, pages, match_count)) }
             }
         }
     }
 }
 
-/// What to do where there are no services.
-fn nothing(of: &Picture) -> Markup {
-    let source = &of.sample.status.is.source;
+/// Renders the hint that is shown if there are no services.
+fn render_empty_hint(dashboard: &Dashboard) -> Markup {
+    let source = &dashboard.sample.status.value.source;
     html! {
-        p { "No services yet. Add one to the source (" (source.from) "), and it appears here. " code { "naru check" }
+        p { "No services yet. Add one to the source (" (source.description) "), and it appears here. " code { "naru check" }
             " finds mistakes in files." }
     }
 }
 
-fn controls(choice: &Choice) -> Markup {
-    let order = |busiest: bool, name: &str| {
-        let current = (choice.busiest == busiest).then_some("true");
-        html! { a href=(choice.with(busiest, 0)) aria-current=[current] { (name) } }
+fn render_controls(query: &ServiceQuery) -> Markup {
+    let order_link = |busiest_first: bool, name: &str| {
+        let current = (query.busiest_first == busiest_first).then_some("true");
+        html! { a href=(query.url_with_order_and_page(busiest_first, 0)) aria-current=[current] { (name) } }
     };
     html! {
         div.controls {
             form role="search" action="/" {
                 label for="q" { "Filter" }
-                input #q type="search" name="q" value=(choice.text)
+                input #q type="search" name="q" value=(query.filter)
                     placeholder="name, address, pod or node";
-                @if choice.busiest { input type="hidden" name="sort" value="busiest"; }
+                @if query.busiest_first { input type="hidden" name="sort" value="busiest"; }
                 button { "Show" }
             }
-            p { "Order: " (order(false, "problems first")) " " (order(true, "busiest first")) }
+            p { "Order: " (order_link(false, "problems first")) " " (order_link(true, "busiest first")) }
         }
     }
 }
 
-/// Links to the pages beside this one.
-fn turn(choice: &Choice, skipped: usize, pages: usize, found: usize) -> Markup {
-    let first = skipped * PAGE;
+/// Renders the links to the previous and next page.
+fn render_pagination(
+    query: &ServiceQuery,
+    page_index: usize,
+    pages: usize,
+    match_count: usize,
+) -> Markup {
+    let first = page_index * SERVICES_PER_PAGE;
     html! {
         nav aria-label="Pages of services" {
-            @if skipped > 0 {
-                a rel="prev" href=(choice.with(choice.busiest, skipped - 1)) { "← Previous" }
+            @if page_index > 0 {
+                a rel="prev" href=(query.url_with_order_and_page(query.busiest_first, page_index - 1)) { "← Previous" }
             }
-            span { (first + 1) " to " (found.min(first + PAGE)) " of " (found) }
-            @if skipped + 1 < pages {
-                a rel="next" href=(choice.with(choice.busiest, skipped + 1)) { "Next →" }
+            span { (first + 1) " to " (match_count.min(first + SERVICES_PER_PAGE)) " of " (match_count) }
+            @if page_index + 1 < pages {
+                a rel="next" href=(query.url_with_order_and_page(query.busiest_first, page_index + 1)) { "Next →" }
             }
         }
     }
 }
 
-/// Roles stand there explicitly: on a narrow screen rows are no table rows to CSS.
-fn table<'a>(shown: impl Iterator<Item = (&'a str, Group<'a>)>, most: f64, of: &Picture) -> Markup {
-    let node = &of.sample.status.is.node;
+/// Renders the service table. The ARIA roles are explicit because the CSS for narrow screens
+/// removes the table semantics.
+fn render_table<'a>(
+    page_rows: impl Iterator<Item = (&'a str, ServiceRow<'a>)>,
+    max_bit_rate: f64,
+    dashboard: &Dashboard,
+) -> Markup {
+    let node = &dashboard.sample.status.value.node;
     html! {
         table role="table" aria-describedby="rates" {
             thead role="rowgroup" {
@@ -272,7 +301,7 @@ fn table<'a>(shown: impl Iterator<Item = (&'a str, Group<'a>)>, most: f64, of: &
                     }
                 }
             }
-            tbody role="rowgroup" { @for (name, it) in shown { (row(name, &it, most, of)) } }
+            tbody role="rowgroup" { @for (name, row) in page_rows { (render_row(name, &row, max_bit_rate, dashboard)) } }
         }
         p #rates .soft {
             "Flows and traffic are those of " (node) " alone. Clients' packets arrive at the node "
@@ -281,37 +310,43 @@ fn table<'a>(shown: impl Iterator<Item = (&'a str, Group<'a>)>, most: f64, of: &
     }
 }
 
-fn row(name: &str, it: &Group<'_>, most: f64, of: &Picture) -> Markup {
-    let frontends = it.frontends(of);
-    let this = of.sample.status.is.node.as_str();
-    // Zero would mislead where another node gets the packets.
-    let elsewhere = frontends.iter().filter_map(|(_, owner)| *owner);
-    let elsewhere = elsewhere.min_by_key(|owner| *owner != this);
-    let elsewhere = elsewhere.filter(|owner| *owner != this && it.bits() == 0.0);
+fn render_row(
+    name: &str,
+    row: &ServiceRow<'_>,
+    max_bit_rate: f64,
+    dashboard: &Dashboard,
+) -> Markup {
+    let frontends = row.frontends_with_owners(dashboard);
+    let local_node = dashboard.sample.status.value.node.as_str();
+    // If another node receives the packets, name that node instead of showing a misleading zero.
+    let remote_owner = frontends.iter().filter_map(|(_, owner)| *owner);
+    let remote_owner = remote_owner.min_by_key(|owner| *owner != local_node);
+    let remote_owner =
+        remote_owner.filter(|owner| *owner != local_node && row.total_bit_rate() == 0.0);
     html! {
         tr role="row" data-key=(name) {
             th role="rowheader" scope="row" {
-                @if it.in_trouble { (sign("fails")) } (name)
-                @for why in it.ports.iter().filter_map(|it| it.without_address.as_ref()) {
-                    " " small { "has no address: " (why) }
+                @if row.has_problem { (render_icon("fails")) } (name)
+                @for reason in row.ports.iter().filter_map(|service| service.no_address_reason.as_ref()) {
+                    " " small { "has no address: " (reason) }
                 }
             }
-            td role="cell" { (reached_at(it, &frontends, !of.sample.status.is.routers.is_empty())) }
-            td role="cell" { (backends(it)) }
-            @if let Some(node) = elsewhere {
+            td role="cell" { (render_frontends(row, &frontends, !dashboard.sample.status.value.bgp_sessions.is_empty())) }
+            td role="cell" { (render_backends(row)) }
+            @if let Some(node) = remote_owner {
                 td.number.soft role="cell" colspan="2" { "counted on " (node) }
             } @else {
-                td.number role="cell" { (count(it.rates.map(|it| it.flows), "flows")) }
+                td.number role="cell" { (format_rate(row.rates.map(|rates| rates.flows), "flows")) }
                 td.number role="cell" {
-                    (bits(it.rates.map(|_| it.bits()))) (bar(it.bits() / most.max(1.0)))
+                    (format_bit_rate(row.rates.map(|_| row.total_bit_rate()))) (render_bar(row.total_bit_rate() / max_bit_rate.max(1.0)))
                 }
             }
         }
     }
 }
 
-/// A share of 1, drawn.
-fn bar(share: f64) -> Markup {
+/// Renders a horizontal bar for a fraction from 0 to 1.
+fn render_bar(share: f64) -> Markup {
     html! {
         svg.bar viewBox="0 0 100 1" preserveAspectRatio="none" aria-hidden="true" {
             rect width=(format!("{:.0}", 100.0 * share)) height="1" {}
@@ -319,89 +354,103 @@ fn bar(share: f64) -> Markup {
     }
 }
 
-fn reached_at(it: &Group<'_>, frontends: &[(&str, Option<&str>)], by_bgp: bool) -> Markup {
-    let inside = it.ports.iter().flat_map(|it| &it.internal).next();
-    let on_nodes = it.ports.iter().find_map(|it| it.node_port);
+fn render_frontends(
+    row: &ServiceRow<'_>,
+    frontends: &[(&str, Option<&str>)],
+    has_bgp_peers: bool,
+) -> Markup {
+    let internal_frontend = row
+        .ports
+        .iter()
+        .flat_map(|service| &service.internal_frontends)
+        .next();
+    let node_port = row.ports.iter().find_map(|service| service.node_port);
     html! {
-        @for (at, owner) in frontends.iter().take(2) {
+        @for (frontend, owner) in frontends.iter().take(2) {
             div {
-                (at)
+                (frontend)
                 span.soft aria-hidden="true" { " → " }
                 span.hidden { " announced by " }
                 @match owner {
                     Some(node) => strong { (node) },
                     None => span.soft {
-                        // Which nodes tell routers of an address is known to each of them alone.
-                        @if by_bgp { "no node by ARP or NDP" } @else { "no node" }
+                        // This node does not know which other nodes advertise a VIP by BGP.
+                        @if has_bgp_peers { "no node by ARP or NDP" } @else { "no node" }
                     },
                 }
             }
         }
         @if frontends.len() > 2 { div.soft { "and " (frontends.len() - 2) " more" } }
         @if frontends.is_empty() {
-            @match (on_nodes, inside) {
+            @match (node_port, internal_frontend) {
                 (Some(port), _) => { "port " (port) " of each node" }
-                (None, Some(at)) => { (at) span.soft { " inside the cluster" } }
+                (None, Some(frontend)) => { (frontend) span.soft { " inside the cluster" } }
                 (None, None) => span.soft { "none" },
             }
         }
     }
 }
 
-/// The backends by node, as a picture that opens into a list.
-fn backends(it: &Group<'_>) -> Markup {
+/// Renders a service's backends as icons grouped by node, which expand into a detailed list.
+fn render_backends(row: &ServiceRow<'_>) -> Markup {
     let mut by_node: BTreeMap<&str, Vec<&'static str>> = BTreeMap::new();
-    for (backend, _) in &it.backends {
-        let signs = by_node.entry(backend.node.as_deref().unwrap_or_default());
-        signs.or_default().push(backend_sign(backend));
+    for (backend, _) in &row.backends {
+        let icons = by_node.entry(backend.node.as_deref().unwrap_or_default());
+        icons.or_default().push(backend_icon(backend));
     }
-    let ready = it.backends.iter().filter(|(it, _)| it.condition == "ready");
-    let (ready, all) = (ready.count(), it.backends.len());
-    let flows: f64 = it
+    let ready = row
+        .backends
+        .iter()
+        .filter(|(backend, _)| backend.condition == "ready");
+    let (ready, total) = (ready.count(), row.backends.len());
+    let flows: f64 = row
         .backends
         .iter()
         .flat_map(|(_, rates)| rates)
-        .map(|it| it.flows)
+        .map(|rates| rates.flows)
         .sum();
-    if all == 0 {
+    if total == 0 {
         return html! { span.soft { "no backends" } };
     }
     html! {
         details {
             summary {
-                span.whole { (ready) " of " (all) " ready" } " "
+                span.whole { (ready) " of " (total) " ready" } " "
                 span.picture aria-hidden="true" {
-                    @for (node, signs) in by_node.iter().take(NODES) {
-                        span.on { (node) " " @for mark in signs.iter().take(DRAWN) { (sign(mark)) }
-                            @if signs.len() > DRAWN { "+" (signs.len() - DRAWN) } }
+                    @for (node, icons) in by_node.iter().take(MAX_NODES_PER_ROW) {
+                        span.on { (node) " " @for icon in icons.iter().take(MAX_ICONS_PER_NODE) { (render_icon(icon)) }
+                            @if icons.len() > MAX_ICONS_PER_NODE { "+" (icons.len() - MAX_ICONS_PER_NODE) } }
                     }
-                    @if by_node.len() > NODES { "and " (by_node.len() - NODES) " more nodes" }
+                    @if by_node.len() > MAX_NODES_PER_ROW { "and " (by_node.len() - MAX_NODES_PER_ROW) " more nodes" }
                 }
             }
             ul.river {
-                @for (backend, rates) in it.backends.iter().take(LISTED) {
-                    li { (listed(backend, rates.filter(|_| flows > 0.0).map(|it| it.flows / flows))) }
+                @for (backend, rates) in row.backends.iter().take(MAX_LISTED_BACKENDS) {
+                    li { (render_backend_item(backend, rates.filter(|_| flows > 0.0).map(|rates| rates.flows / flows))) }
                 }
-                @if all > LISTED { li { "and " (all - LISTED) " more; " code { "naru backends" }
+                @if total > MAX_LISTED_BACKENDS { li { "and " (total - MAX_LISTED_BACKENDS) " more; " code { "naru backends" }
                     " lists all" } }
             }
         }
     }
 }
 
-fn listed(it: &Backend, share: Option<f64>) -> Markup {
-    let error = it.health.as_ref().and_then(|it| it.error.as_ref());
-    // The river that parts: as broad as the share.
-    let broad = 14.0 * share.unwrap_or_default();
+fn render_backend_item(backend: &Backend, share: Option<f64>) -> Markup {
+    let error = backend
+        .health
+        .as_ref()
+        .and_then(|health| health.error.as_ref());
+    // The bar's thickness is proportional to the backend's share of new flows.
+    let thickness = 14.0 * share.unwrap_or_default();
     html! {
         svg.branch viewBox="0 0 24 16" preserveAspectRatio="none" aria-hidden="true" {
-            rect width="24" y=(format!("{:.1}", 8.0 - broad / 2.0)) height=(format!("{broad:.1}")) {}
+            rect width="24" y=(format!("{:.1}", 8.0 - thickness / 2.0)) height=(format!("{thickness:.1}")) {}
         }
-        (sign(backend_sign(it)))
-        @if let Some(name) = &it.name { (name) " " }
-        span.soft { (it.address) }
-        @if let Some(node) = &it.node { " on " (node) }
-        ": " (it.condition)
+        (render_icon(backend_icon(backend)))
+        @if let Some(name) = &backend.name { (name) " " }
+        span.soft { (backend.address) }
+        @if let Some(node) = &backend.node { " on " (node) }
+        ": " (backend.condition)
         @if let Some(error) = error { " (" (error) ")" }
         @if let Some(share) = share {
             ", " (format!("{:.0}", 100.0 * share)) " % of flows"

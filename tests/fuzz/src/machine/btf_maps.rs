@@ -1,12 +1,12 @@
-//! Maps, as `aya_ebpf::btf_maps` has them. All are empty and stay so, but those of one
-//! value for every CPU, which are the program's scratch memory.
+//! Mocks of the map types in `aya_ebpf::btf_maps`. All maps stay empty, except per-CPU arrays,
+//! which the program uses as scratch memory.
 
 use std::{borrow::Borrow, cell::UnsafeCell, marker::PhantomData, sync::OnceLock};
 
-/// Scratch memory and counters, zeros at first.
+/// Mock of a per-CPU array, used for scratch memory and counters. Its values start as zeros.
 pub struct PerCpuArray<V, const N: usize>(OnceLock<Box<[UnsafeCell<V>]>>);
 
-// SAFETY: for programs of which one runs at a time, as fuzz targets let them.
+// SAFETY: fuzz targets run only one program at a time.
 unsafe impl<V, const N: usize> Sync for PerCpuArray<V, N> {}
 
 impl<V, const N: usize> PerCpuArray<V, N> {
@@ -16,23 +16,23 @@ impl<V, const N: usize> PerCpuArray<V, N> {
     }
 
     pub fn get_ptr_mut(&self, index: u32) -> Option<*mut V> {
-        // SAFETY: values of maps are integers, and structs and enums that have a zero.
+        // SAFETY: map values are integers, or structs and enums for which all zeros is valid.
         let zero = |_| UnsafeCell::new(unsafe { std::mem::zeroed() });
         let values = self.0.get_or_init(|| (0..N).map(zero).collect());
         values.get(index as usize).map(UnsafeCell::get)
     }
 }
 
-/// A map without entries, and the ways in which the kernel part uses one of its kind.
+/// Defines a mock map type that is always empty and has the given methods.
 macro_rules! empty {
     ($name:ident<$($param:ident),+> $(, $function:item)*) => {
         pub struct $name<$($param),+, const N: usize, const FLAGS: usize = 0>(
-            // A cell, so that all maps are alike to the linker: memory to be written to.
+            // The `UnsafeCell` makes the linker place every map in writable memory.
             UnsafeCell<u8>,
             PhantomData<($($param,)+)>,
         );
 
-        // SAFETY: nothing is ever read or written.
+        // SAFETY: the contents are never read or written.
         unsafe impl<$($param),+, const N: usize, const FLAGS: usize> Sync
             for $name<$($param),+, N, FLAGS> {}
 
@@ -80,9 +80,9 @@ empty! {
 }
 
 pub mod lpm_trie {
-    //! Keys of longest-prefix maps.
+    //! Mock of aya's key type for longest-prefix-match (LPM) tries.
 
-    /// A prefix.
+    /// An address prefix to look up in an LPM trie.
     pub struct Key<K> {
         _prefix: K,
     }

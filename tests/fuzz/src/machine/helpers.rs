@@ -1,8 +1,8 @@
-//! Helpers, as `aya_ebpf::helpers` has them.
+//! Mocks of the BPF helper functions in `aya_ebpf::helpers`.
 
 pub mod generated {
-    //! The kernel's functions on a [`Frame`], by what its documentation and sources say
-    //! (`include/uapi/linux/bpf.h`, `net/core/filter.c` of Linux 6.12).
+    //! BPF helpers that operate on a [`MockFrame`]. They follow the documentation and source of
+    //! Linux 6.12 (`include/uapi/linux/bpf.h`, `net/core/filter.c`).
 
     #![allow(clippy::missing_safety_doc, clippy::too_many_arguments)]
 
@@ -12,7 +12,7 @@ pub mod generated {
         sync::atomic::{AtomicU64, Ordering},
     };
 
-    use super::super::Frame;
+    use super::super::MockFrame;
     use crate::bindings::{
         __sk_buff, BPF_F_HDR_FIELD_MASK, BPF_F_MARK_MANGLED_0, bpf_fib_lookup as FibParams,
         bpf_redir_neigh as NextHop, xdp_md,
@@ -21,25 +21,30 @@ pub mod generated {
     const EINVAL: c_long = -22;
     const EFAULT: c_long = -14;
 
-    /// Longest packet that TC lets a program make, and the least that XDP does.
-    const LONGEST: usize = 64 * 1024;
-    const SHORTEST: usize = 14;
+    /// Maximum length in bytes to which a TC program may resize a frame.
+    const MAX_FRAME_LEN: usize = 64 * 1024;
+    /// Minimum length in bytes to which a program may resize a frame: an Ethernet header.
+    const MIN_FRAME_LEN: usize = 14;
 
+    /// Returns the mock frame that a program context points to.
+    ///
     /// # Safety
-    /// It is the context of a program run.
-    unsafe fn frame<'a, T>(context: *mut T) -> &'a mut Frame {
-        // SAFETY: contexts are frames; the program holds no reference to it.
+    /// `context` must be the context of a running program.
+    unsafe fn frame_from_context<'a, T>(context: *mut T) -> &'a mut MockFrame {
+        // SAFETY: every context points to a mock frame, and the program holds no reference to that
+        // frame.
         unsafe { &mut *context.cast() }
     }
 
-    /// A clock that goes on by a tick of the program's with every look at it, so that
-    /// limits on what is done in a tick do not come into play.
+    /// Returns a mock time that advances by one program tick (2^30 ns) per call, so that per-tick
+    /// rate limits never trigger.
     pub unsafe fn bpf_ktime_get_coarse_ns() -> u64 {
         static NOW: AtomicU64 = AtomicU64::new(0);
         NOW.fetch_add(1 << 30, Ordering::Relaxed)
     }
 
-    /// As that one: the program reads it anew in every one of these.
+    /// Returns a counter that advances on every call, so that the program never reuses its cached
+    /// time.
     pub unsafe fn bpf_jiffies64() -> u64 {
         static JIFFIES: AtomicU64 = AtomicU64::new(1);
         JIFFIES.fetch_add(1, Ordering::Relaxed)
@@ -50,14 +55,14 @@ pub mod generated {
     }
 
     pub unsafe fn bpf_xdp_get_buff_len(context: *mut xdp_md) -> u64 {
-        // SAFETY: by the caller's promise.
-        unsafe { frame(context) }.bytes.len() as u64
+        // SAFETY: the caller passes the context of a running program.
+        unsafe { frame_from_context(context) }.bytes.len() as u64
     }
 
     pub unsafe fn bpf_xdp_adjust_head(context: *mut xdp_md, delta: i32) -> c_long {
-        // SAFETY: by the caller's promise.
-        let frame = unsafe { frame(context) };
-        // Headroom that a driver gives at least: XDP_PACKET_HEADROOM.
+        // SAFETY: the caller passes the context of a running program.
+        let frame = unsafe { frame_from_context(context) };
+        // Drivers guarantee XDP_PACKET_HEADROOM (256) bytes of headroom.
         if !(-256..=0).contains(&delta) {
             return EINVAL;
         }
@@ -66,25 +71,29 @@ pub mod generated {
     }
 
     pub unsafe fn bpf_xdp_adjust_tail(context: *mut xdp_md, delta: i32) -> c_long {
-        // SAFETY: by the caller's promise.
-        let frame = unsafe { frame(context) };
+        // SAFETY: the caller passes the context of a running program.
+        let frame = unsafe { frame_from_context(context) };
         match frame.bytes.len().checked_add_signed(delta as isize) {
-            Some(len) if len >= SHORTEST => frame.set_len(len),
+            Some(len) if len >= MIN_FRAME_LEN => frame.set_len(len),
             _ => return EINVAL,
         }
         0
     }
 
-    pub unsafe fn bpf_skb_change_head(context: *mut __sk_buff, by: u32, _flags: u64) -> c_long {
-        // SAFETY: by the caller's promise.
-        unsafe { frame(context) }.grow_head(by as usize);
+    pub unsafe fn bpf_skb_change_head(
+        context: *mut __sk_buff,
+        extra_len: u32,
+        _flags: u64,
+    ) -> c_long {
+        // SAFETY: the caller passes the context of a running program.
+        unsafe { frame_from_context(context) }.grow_head(extra_len as usize);
         0
     }
 
     pub unsafe fn bpf_skb_change_tail(context: *mut __sk_buff, len: u32, _flags: u64) -> c_long {
-        // SAFETY: by the caller's promise.
-        let frame = unsafe { frame(context) };
-        if !(SHORTEST..=LONGEST).contains(&(len as usize)) {
+        // SAFETY: the caller passes the context of a running program.
+        let frame = unsafe { frame_from_context(context) };
+        if !(MIN_FRAME_LEN..=MAX_FRAME_LEN).contains(&(len as usize)) {
             return EINVAL;
         }
         frame.set_len(len as usize);
@@ -98,12 +107,12 @@ pub mod generated {
         len: u32,
         _flags: u64,
     ) -> c_long {
-        // SAFETY: by the caller's promise.
-        let frame = unsafe { frame(context) };
-        // SAFETY: as above.
+        // SAFETY: the caller passes the context of a running program.
+        let frame = unsafe { frame_from_context(context) };
+        // SAFETY: the caller guarantees that `from` points to `len` readable bytes.
         let from = unsafe { slice::from_raw_parts(from.cast::<u8>(), len as usize) };
-        let at = offset as usize;
-        let Some(to) = frame.bytes.get_mut(at..at + from.len()) else {
+        let start = offset as usize;
+        let Some(to) = frame.bytes.get_mut(start..start + from.len()) else {
             return EFAULT;
         };
         to.copy_from_slice(from);
@@ -117,23 +126,36 @@ pub mod generated {
         to: u64,
         flags: u64,
     ) -> c_long {
-        // SAFETY: by the caller's promise.
-        replace(unsafe { frame(context) }, offset, from, to, flags)
+        // SAFETY: the caller passes the context of a running program.
+        replace_l4_checksum(
+            unsafe { frame_from_context(context) },
+            offset,
+            from,
+            to,
+            flags,
+        )
     }
 
-    /// Of a packet whose checksum is complete, so that pseudo-headers are as other data.
-    fn replace(frame: &mut Frame, offset: u32, from: u64, to: u64, flags: u64) -> c_long {
-        let at = offset as usize;
-        let Some(field) = frame.bytes.get_mut(at..at + 2) else {
+    /// Updates an L4 checksum incrementally, like `bpf_l4_csum_replace`. Assumes no checksum
+    /// offload, so pseudo-header fields are treated like any other data.
+    fn replace_l4_checksum(
+        frame: &mut MockFrame,
+        offset: u32,
+        from: u64,
+        to: u64,
+        flags: u64,
+    ) -> c_long {
+        let start = offset as usize;
+        let Some(field) = frame.bytes.get_mut(start..start + 2) else {
             return EFAULT;
         };
-        let mangled = flags & u64::from(BPF_F_MARK_MANGLED_0) != 0;
+        let zero_means_no_checksum = flags & u64::from(BPF_F_MARK_MANGLED_0) != 0;
         let old = u16::from_ne_bytes([field[0], field[1]]);
-        if mangled && old == 0 {
+        if zero_means_no_checksum && old == 0 {
             return 0;
         }
         let removed = match flags & u64::from(BPF_F_HDR_FIELD_MASK) {
-            // The change itself.
+            // With a field size of 0, `to` is already the checksum difference.
             0 => 0,
             2 => u64::from(!(from as u16)),
             4 => u64::from(!(from as u32)),
@@ -144,19 +166,19 @@ pub mod generated {
             sum = (sum & 0xffff) + (sum >> 16);
         }
         let new = match !(sum as u16) {
-            0 if mangled => 0xffff,
+            0 if zero_means_no_checksum => 0xffff,
             new => new,
         };
         field.copy_from_slice(&new.to_ne_bytes());
         0
     }
 
-    /// All of a frame is in one place.
+    /// Does nothing, because a mock frame is always linear.
     pub unsafe fn bpf_skb_pull_data(_: *mut __sk_buff, _: u32) -> c_long {
         0
     }
 
-    // None of the stages under test gets here.
+    // The fuzzed stages never call the following helpers.
 
     pub unsafe fn bpf_skb_vlan_pop(_: *mut __sk_buff) -> c_long {
         EINVAL

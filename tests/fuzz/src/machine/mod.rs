@@ -1,8 +1,8 @@
-//! What the kernel part needs of aya and of the kernel, in an ordinary process.
+//! Mocks of the aya API and the kernel's BPF helpers, for running `lb-ebpf` in a host process.
 
 #[allow(
     dead_code,
-    reason = "the kernel part uses some of them in stages that never run here"
+    reason = "lb-ebpf uses some of these only in stages that are not fuzzed"
 )]
 pub mod btf_maps;
 pub mod helpers;
@@ -14,33 +14,35 @@ pub use aya_ebpf_macros as macros;
 
 use crate::bindings::__sk_buff;
 
-/// What the kernel writes into memory that a packet gains and nobody has written to.
-const GARBAGE: u8 = 0xa5;
+/// Fill byte for new headroom, which the kernel leaves uninitialised.
+const UNINITIALISED_BYTE: u8 = 0xa5;
 
-/// A packet as the kernel has it. Its address is the context that programs get.
+/// Mock of a kernel packet buffer. A pointer to it serves as the context of XDP and TC programs.
 #[repr(C)]
-pub struct Frame {
-    /// What programs at TC may read of it. First, so that its address is the frame's.
+pub struct MockFrame {
+    /// Packet metadata for TC programs. Must be the first field, so that the context pointer also
+    /// points to it.
     skb: __sk_buff,
-    /// From the first byte of the link header.
+    /// The frame's contents, starting at the link-layer header.
     bytes: Vec<u8>,
 }
 
-/// A program's argument, as helpers take it.
+/// Mock of aya's trait for the context argument of an eBPF program.
 pub trait EbpfContext {
-    /// Its address.
+    /// Returns the raw context pointer that BPF helpers take.
     fn as_ptr(&self) -> *mut c_void;
 }
 
-/// A constant that the loader may set; here it has the value that it is built with.
+/// Mock of a global constant that the loader can override. The mock always has its compile-time
+/// value.
 pub struct Global<T>(T);
 
-// === impl Frame ===
+// === impl MockFrame ===
 
-impl Frame {
-    /// A frame that has come in.
+impl MockFrame {
+    /// Creates a received frame that holds a copy of `bytes`.
     pub fn new(bytes: &[u8]) -> Self {
-        // SAFETY: a C struct of integers and pointers, for which zeros are valid.
+        // SAFETY: `__sk_buff` is a C struct of integers and pointers, for which all zeros is valid.
         let mut skb: __sk_buff = unsafe { std::mem::zeroed() };
         skb.len = bytes.len() as u32;
         Self {
@@ -49,18 +51,19 @@ impl Frame {
         }
     }
 
-    /// Its bytes.
+    /// Returns the frame's current contents.
     pub fn bytes(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// Adds bytes in front.
-    fn grow_head(&mut self, by: usize) {
-        self.bytes.splice(0..0, std::iter::repeat_n(GARBAGE, by));
+    /// Prepends `extra_len` uninitialised bytes to the frame.
+    fn grow_head(&mut self, extra_len: usize) {
+        self.bytes
+            .splice(0..0, std::iter::repeat_n(UNINITIALISED_BYTE, extra_len));
         self.skb.len = self.bytes.len() as u32;
     }
 
-    /// Cuts it, or pads it with zeros, as the kernel does.
+    /// Truncates the frame to `len` bytes or pads it with zeros, as the kernel does.
     fn set_len(&mut self, len: usize) {
         self.bytes.resize(len, 0);
         self.skb.len = len as u32;
@@ -70,12 +73,12 @@ impl Frame {
 // === impl Global ===
 
 impl<T: Copy> Global<T> {
-    /// A constant of this value.
+    /// Creates a global constant with the given value.
     pub const fn new(value: T) -> Self {
         Self(value)
     }
 
-    /// Its value.
+    /// Returns the value of the global constant.
     pub fn load(&self) -> T {
         self.0
     }

@@ -1,56 +1,56 @@
-//! Contexts of programs, as `aya_ebpf::programs` has them.
+//! Mocks of the program contexts in `aya_ebpf::programs`.
 
 use std::ffi::c_void;
 
-use super::{EbpfContext, Frame};
+use super::{EbpfContext, MockFrame};
 
-/// What a program at XDP gets.
-pub struct XdpContext(*mut Frame);
+/// Mock of the context argument of an XDP program.
+pub struct XdpContext(*mut MockFrame);
 
-/// What a program at TC gets.
-pub struct TcContext(*mut Frame);
+/// Mock of the context argument of a TC program.
+pub struct TcContext(*mut MockFrame);
 
 impl XdpContext {
-    /// The context of a run on `frame`, which must outlive it.
-    pub fn new(frame: &mut Frame) -> Self {
+    /// Creates an XDP context for `frame`. The frame must outlive the context.
+    pub fn new(frame: &mut MockFrame) -> Self {
         Self(frame)
     }
 
-    /// Address of the first byte.
+    /// Returns the address of the frame's first byte.
     pub fn data(&self) -> usize {
-        data(self.0)
+        frame_start_address(self.0)
     }
 
-    /// Address behind the last byte.
+    /// Returns the address just past the frame's last byte.
     pub fn data_end(&self) -> usize {
-        self.data() + len(self.0)
+        self.data() + frame_len(self.0)
     }
 
-    /// The interface that the packet came in by.
+    /// Returns the index of the ingress interface, which is always 1 in the mock.
     pub fn ingress_ifindex(&self) -> usize {
         1
     }
 }
 
 impl TcContext {
-    /// The context of a run on `frame`, which must outlive it.
-    pub fn new(frame: &mut Frame) -> Self {
+    /// Creates a TC context for `frame`. The frame must outlive the context.
+    pub fn new(frame: &mut MockFrame) -> Self {
         Self(frame)
     }
 
-    /// Bytes of the frame.
+    /// Returns the length of the frame in bytes.
     pub fn len(&self) -> u32 {
-        len(self.0) as u32
+        frame_len(self.0) as u32
     }
 
-    /// Address of the first byte.
+    /// Returns the address of the frame's first byte.
     pub fn data(&self) -> usize {
-        data(self.0)
+        frame_start_address(self.0)
     }
 
-    /// Address behind the last byte.
+    /// Returns the address just past the frame's last byte.
     pub fn data_end(&self) -> usize {
-        self.data() + len(self.0)
+        self.data() + frame_len(self.0)
     }
 }
 
@@ -66,12 +66,12 @@ impl EbpfContext for TcContext {
     }
 }
 
-fn data(frame: *mut Frame) -> usize {
-    // SAFETY: the frame outlives its context, and helpers are not running.
+fn frame_start_address(frame: *mut MockFrame) -> usize {
+    // SAFETY: the frame outlives its context, and no helper is accessing it.
     unsafe { (*frame).bytes.as_mut_ptr().expose_provenance() }
 }
 
-fn len(frame: *mut Frame) -> usize {
-    // SAFETY: as above.
+fn frame_len(frame: *mut MockFrame) -> usize {
+    // SAFETY: the frame outlives its context, and no helper is accessing it.
     unsafe { (*frame).bytes.len() }
 }

@@ -1,17 +1,17 @@
-//! What is in the lab's images, and what they run.
+//! Defines the layers and entrypoints of the lab's container images.
 
 use std::{fs, path::Path};
 
 use super::layer::Layer;
 use crate::{
     error::{Error, Result},
-    host_command::{run, tool},
+    host_command::{run_command, system_command},
 };
 
-/// Where Debian has PostgreSQL's versions.
-const POSTGRES: &str = "/usr/lib/postgresql";
-/// Where it has nginx' module for plain TCP.
-const STREAM: &str = "/usr/lib/nginx/modules/ngx_stream_module.so";
+/// The directory in which Debian installs each PostgreSQL version.
+const POSTGRES_DIR: &str = "/usr/lib/postgresql";
+/// Path of nginx's stream module on Debian, which proxies TCP.
+const STREAM_MODULE: &str = "/usr/lib/nginx/modules/ngx_stream_module.so";
 
 const PASSWD: &str = "root:x:0:0:root:/root:/bin/sh
 postgres:x:999:999::/var/lib/postgresql:/bin/sh
@@ -19,14 +19,16 @@ nobody:x:65534:65534::/nonexistent:/bin/false
 ";
 const GROUP: &str = "root:x:0:\npostgres:x:999:\nnogroup:x:65534:\n";
 
-/// What busybox does not have, or not as people know it. Its shell would prefer its own tools.
-const TOOLS: [&str; 13] = [
+/// Host tools copied into images, because busybox lacks them or its versions behave differently.
+/// `sh` is included because the busybox shell prefers its own applets.
+const HOST_TOOLS: [&str; 13] = [
     "curl", "dig", "getent", "hey", "ip", "nc", "nslookup", "pgrep", "ping", "pkill", "setpriv",
     "sh", "wget",
 ];
 
-/// Makes what agnhost's servers of TLS show.
-const CERTIFICATE: [&str; 13] = [
+/// The `openssl` arguments that generate a self-signed certificate and key for agnhost's TLS
+/// servers.
+const OPENSSL_CERT_ARGS: [&str; 13] = [
     "req",
     "-x509",
     "-newkey",
@@ -42,107 +44,114 @@ const CERTIFICATE: [&str; 13] = [
     "-",
 ];
 
-/// What an image has and runs.
+/// The layers, entrypoint and default command of a container image.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Image {
-    /// The layers, each by its name for [`layer`].
+pub(super) struct ImageSpec {
+    /// The names of the image's layers, as [`build_layer`] accepts them.
     pub(super) layers: &'static [&'static str],
     pub(super) entrypoint: &'static [&'static str],
-    /// Its arguments where a pod has none.
+    /// The default arguments (`Cmd`), used if the pod specifies none.
     pub(super) command: &'static [&'static str],
     pub(super) stop_signal: Option<&'static str>,
 }
 
-impl Image {
-    /// The one of this name, without its registry and its tag.
-    pub(super) fn named(name: &str) -> Self {
-        let of = |layers, entrypoint| Self {
+impl ImageSpec {
+    /// Returns the specification for an image name, given without registry and tag. Unknown names
+    /// get the lab's web server.
+    pub(super) fn for_name(name: &str) -> Self {
+        let spec = |layers, entrypoint| Self {
             layers,
             entrypoint,
             ..Self::default()
         };
-        let last = name.rsplit('/').next().unwrap_or(name);
-        match last {
+        let base_name = name.rsplit('/').next().unwrap_or(name);
+        match base_name {
             "agnhost" => Self {
                 command: &["pause"],
-                ..of(&["tools", "cluster", "agnhost"], &["/agnhost"])
+                ..spec(&["tools", "cluster", "agnhost"], &["/agnhost"])
             },
             "controller" if name.ends_with("ingress-nginx/controller") => Self {
                 command: &["/nginx-ingress-controller"],
-                ..of(&["tools", "lab", "nginx"], &[])
+                ..spec(&["tools", "lab", "nginx"], &[])
             },
             "controller" if name.ends_with("metallb/controller") => {
-                of(&["tools", "metallb-controller"], &["/controller"])
+                spec(&["tools", "metallb-controller"], &["/controller"])
             }
-            "speaker" => of(&["tools", "metallb-speaker"], &["/speaker"]),
-            "coredns" => of(&["tools", "cluster"], &["/coredns"]),
-            "echo-basic" => of(&["tools", "echo-basic"], &["/echo-basic"]),
-            "hpa-example" => of(&["tools", "lab"], &["/web", "--work-ms", "2"]),
-            "metrics-server" => of(&["tools", "cluster"], &["/metrics-server"]),
-            "nginx" => of(&["tools", "nginx"], &["/nginx"]),
-            "pause" => of(&["tools"], &["sleep", "infinity"]),
-            // One of Kubernetes' tests needs it.
-            "regression-issue-74839" => of(&["tools", "probe"], &["/regression-issue-74839"]),
+            "speaker" => spec(&["tools", "metallb-speaker"], &["/speaker"]),
+            "coredns" => spec(&["tools", "cluster"], &["/coredns"]),
+            "echo-basic" => spec(&["tools", "echo-basic"], &["/echo-basic"]),
+            "hpa-example" => spec(&["tools", "lab"], &["/web", "--work-ms", "2"]),
+            "metrics-server" => spec(&["tools", "cluster"], &["/metrics-server"]),
+            "nginx" => spec(&["tools", "nginx"], &["/nginx"]),
+            "pause" => spec(&["tools"], &["sleep", "infinity"]),
+            // A Kubernetes end-to-end test needs this image.
+            "regression-issue-74839" => spec(&["tools", "probe"], &["/regression-issue-74839"]),
             "postgres" => Self {
-                // It ends sessions rather than waiting for them.
+                // SIGINT is PostgreSQL's fast shutdown, which does not wait for open sessions.
                 stop_signal: Some("SIGINT"),
-                ..of(&["tools", "postgres"], &["/postgres"])
+                ..spec(&["tools", "postgres"], &["/postgres"])
             },
             "alpine" | "busybox" | "curl" | "debian" | "fortio" | "hey" | "netshoot" | "ubuntu" => {
                 Self {
                     command: &["sh"],
-                    ..of(&["tools"], &[])
+                    ..spec(&["tools"], &[])
                 }
             }
-            _ => of(&["tools", "lab"], &["/web"]),
+            _ => spec(&["tools", "lab"], &["/web"]),
         }
     }
 }
 
-/// A layer by its name; `lab` is `naru-lab`, and `programs` where those of a cluster are.
-pub(super) fn layer(name: &str, lab: &Path, programs: &Path) -> Result<Layer> {
+/// Builds the layer with this name. `lab_binary` is the path of `naru-lab`, and `binary_dir` holds
+/// the Kubernetes binaries.
+pub(super) fn build_layer(name: &str, lab_binary: &Path, binary_dir: &Path) -> Result<Layer> {
     let layer = Layer::default();
     match name {
-        "tools" => tools(layer),
+        "tools" => add_base_system(layer),
         "lab" => {
-            let layer = layer.program(lab, "/usr/bin/naru-lab")?;
-            Ok(layer.text("/web", 0o755, include_str!("web.sh")).text(
-                "/nginx-ingress-controller",
-                0o755,
-                "#!/bin/sh\nexec naru-lab ingress -- \"$@\"\n",
-            ))
+            let layer = layer.add_binary(lab_binary, "/usr/bin/naru-lab")?;
+            Ok(layer
+                .add_text_file("/web", 0o755, include_str!("web.sh"))
+                .add_text_file(
+                    "/nginx-ingress-controller",
+                    0o755,
+                    "#!/bin/sh\nexec naru-lab ingress -- \"$@\"\n",
+                ))
         }
         "nginx" => Ok(layer
-            .programs(&["nginx"])?
-            .program(Path::new(STREAM), STREAM)?
-            .dir("/var/lib/nginx", 0o755)
-            .text("/etc/nginx/nginx.conf", 0o644, include_str!("nginx.conf"))
-            .text("/nginx", 0o755, include_str!("nginx.sh"))),
-        "postgres" => postgres(layer),
+            .add_binaries_from_path(&["nginx"])?
+            .add_binary(Path::new(STREAM_MODULE), STREAM_MODULE)?
+            .add_dir("/var/lib/nginx", 0o755)
+            .add_text_file("/etc/nginx/nginx.conf", 0o644, include_str!("nginx.conf"))
+            .add_text_file("/nginx", 0o755, include_str!("nginx.sh"))),
+        "postgres" => add_postgres(layer),
         "agnhost" => {
-            // Each of the files has both.
-            let pair = run(tool("openssl").args(CERTIFICATE))?;
-            let layer = layer.program(&programs.join("agnhost"), "/agnhost")?;
+            // Each of the two files contains both the certificate and the key.
+            let pair = run_command(system_command("openssl").args(OPENSSL_CERT_ARGS))?;
+            let layer = layer.add_binary(&binary_dir.join("agnhost"), "/agnhost")?;
             Ok(layer
-                .text("/localhost.crt", 0o644, &pair)
-                .text("/localhost.key", 0o644, &pair))
+                .add_text_file("/localhost.crt", 0o644, &pair)
+                .add_text_file("/localhost.key", 0o644, &pair))
         }
-        "echo-basic" => layer.program(&programs.join(name), "/echo-basic"),
-        "metallb-controller" => layer.program(&programs.join("metallb/controller"), "/controller"),
-        "metallb-speaker" => layer.program(&programs.join("metallb/speaker"), "/speaker"),
+        "echo-basic" => layer.add_binary(&binary_dir.join(name), "/echo-basic"),
+        "metallb-controller" => {
+            layer.add_binary(&binary_dir.join("metallb/controller"), "/controller")
+        }
+        "metallb-speaker" => layer.add_binary(&binary_dir.join("metallb/speaker"), "/speaker"),
         "probe" => {
             let name = "regression-issue-74839";
-            layer.program(&programs.join(name), &format!("/{name}"))
+            layer.add_binary(&binary_dir.join(name), &format!("/{name}"))
         }
         _ => {
-            let layer = layer.program(&programs.join("coredns"), "/coredns")?;
-            Ok(layer.link("/metrics-server", "coredns"))
+            let layer = layer.add_binary(&binary_dir.join("coredns"), "/coredns")?;
+            Ok(layer.add_symlink("/metrics-server", "coredns"))
         }
     }
 }
 
-/// A shell with tools, and what programs expect of a system.
-fn tools(mut layer: Layer) -> Result<Layer> {
+/// Adds the base system to a layer: standard directories, files in `/etc`, busybox and the host
+/// tools.
+fn add_base_system(mut layer: Layer) -> Result<Layer> {
     for (path, mode) in [
         ("/etc", 0o755),
         ("/root", 0o700),
@@ -153,46 +162,50 @@ fn tools(mut layer: Layer) -> Result<Layer> {
         ("/usr/lib64", 0o755),
         ("/var", 0o755),
     ] {
-        layer = layer.dir(path, mode);
+        layer = layer.add_dir(path, mode);
     }
     for dir in ["bin", "lib", "lib64"] {
-        layer = layer.link(format!("/{dir}"), format!("usr/{dir}"));
+        layer = layer.add_symlink(format!("/{dir}"), format!("usr/{dir}"));
     }
-    let applets = run(tool("busybox").arg("--list"))?;
-    for applet in applets.lines().filter(|it| !TOOLS.contains(it)) {
+    let applets = run_command(system_command("busybox").arg("--list"))?;
+    for applet in applets
+        .lines()
+        .filter(|applet| !HOST_TOOLS.contains(applet))
+    {
         if applet != "busybox" {
-            layer = layer.link(format!("/usr/bin/{applet}"), "busybox");
+            layer = layer.add_symlink(format!("/usr/bin/{applet}"), "busybox");
         }
     }
     layer
-        .link("/usr/sbin", "bin")
-        .link("/sbin", "usr/bin")
-        .link("/var/run", "../run")
-        .text("/etc/passwd", 0o644, PASSWD)
-        .text("/etc/group", 0o644, GROUP)
-        .text("/etc/nsswitch.conf", 0o644, "hosts: files dns\n")
-        // As busybox's own, which crashes where it looks a name up.
-        .text("/etc/wgetrc", 0o644, "tries = 1\n")
-        .text("/usr/local/bin/wget", 0o755, include_str!("wget.sh"))
-        .programs(&["busybox"])?
-        .programs(&TOOLS)
+        .add_symlink("/usr/sbin", "bin")
+        .add_symlink("/sbin", "usr/bin")
+        .add_symlink("/var/run", "../run")
+        .add_text_file("/etc/passwd", 0o644, PASSWD)
+        .add_text_file("/etc/group", 0o644, GROUP)
+        .add_text_file("/etc/nsswitch.conf", 0o644, "hosts: files dns\n")
+        // Try only once, like busybox's wget. GNU wget replaces it, because it crashes on DNS
+        // lookups.
+        .add_text_file("/etc/wgetrc", 0o644, "tries = 1\n")
+        .add_text_file("/usr/local/bin/wget", 0o755, include_str!("wget.sh"))
+        .add_binaries_from_path(&["busybox"])?
+        .add_binaries_from_path(&HOST_TOOLS)
 }
 
-/// The newest version that the machine has.
-fn postgres(layer: Layer) -> Result<Layer> {
-    let failed = || Error::io(format!("{POSTGRES} (`apt-get install postgresql`)"));
-    let versions = fs::read_dir(POSTGRES).map_err(failed())?.flatten();
-    let versions = versions.filter_map(|it| it.file_name().to_str()?.parse::<u32>().ok());
+/// Adds the newest PostgreSQL version installed on the host to a layer.
+fn add_postgres(layer: Layer) -> Result<Layer> {
+    let io_error = || Error::io(format!("{POSTGRES_DIR} (`apt-get install postgresql`)"));
+    let versions = fs::read_dir(POSTGRES_DIR).map_err(io_error())?.flatten();
+    let versions = versions.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
     let newest = versions.max();
-    let newest = newest.ok_or_else(|| failed()(std::io::ErrorKind::NotFound.into()))?;
-    let programs = format!("{POSTGRES}/{newest}");
+    let newest = newest.ok_or_else(|| io_error()(std::io::ErrorKind::NotFound.into()))?;
+    let version_dir = format!("{POSTGRES_DIR}/{newest}");
     let mut layer = layer
-        .copy(Path::new(&format!("{programs}/lib")))?
-        .copy(Path::new(&format!("/usr/share/postgresql/{newest}")))?
-        .text("/postgres", 0o755, include_str!("postgres.sh"));
+        .add_host_path(Path::new(&format!("{version_dir}/lib")))?
+        .add_host_path(Path::new(&format!("/usr/share/postgresql/{newest}")))?
+        .add_text_file("/postgres", 0o755, include_str!("postgres.sh"));
     for program in ["initdb", "postgres", "psql"] {
-        let path = format!("{programs}/bin/{program}");
-        layer = layer.program(Path::new(&path), &path)?;
+        let path = format!("{version_dir}/bin/{program}");
+        layer = layer.add_binary(Path::new(&path), &path)?;
     }
     Ok(layer)
 }
@@ -202,8 +215,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_image_is_told_by_the_end_of_its_name() {
-        let program = |name: &str| Image::named(name).entrypoint;
+    fn image_entrypoint_is_selected_by_the_suffix_of_the_image_name() {
+        let program = |name: &str| ImageSpec::for_name(name).entrypoint;
         assert_eq!(program("library/nginx"), ["/nginx"]);
         assert_eq!(program("nest-server"), ["/web"]);
         assert_eq!(program("somebody/controller"), ["/web"]);

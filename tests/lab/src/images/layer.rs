@@ -1,4 +1,4 @@
-//! Layers of images: files of this machine, with the libraries that programs need.
+//! Builds image layers from host files, including the shared libraries that binaries need.
 
 use std::{
     collections::BTreeMap,
@@ -13,42 +13,42 @@ use tar::{Builder, EntryType, Header};
 
 use crate::{
     error::{Error, Result},
-    host_command::{run, tool},
+    host_command::{run_command, system_command},
 };
 
-/// A file by its SHA-256, as registries serve it.
+/// A content-addressed file, as an OCI registry serves it.
 #[derive(Clone, Debug)]
 pub(super) struct Blob {
-    /// `sha256:` and its digits.
+    /// The content digest, in the form `sha256:HEX`.
     pub(super) digest: String,
     pub(super) size: u64,
     pub(super) path: PathBuf,
 }
 
-/// What is in a layer, by the path there.
+/// A builder for the files, symlinks and directories of one image layer.
 #[derive(Debug, Default)]
 pub(super) struct Layer {
-    files: BTreeMap<PathBuf, PathBuf>,
-    texts: Vec<(&'static str, u32, String)>,
-    links: Vec<(String, String)>,
+    host_files: BTreeMap<PathBuf, PathBuf>,
+    text_files: Vec<(&'static str, u32, String)>,
+    symlinks: Vec<(String, String)>,
     dirs: Vec<(&'static str, u32)>,
 }
 
 impl Blob {
-    /// Writes an object into a directory, as a file of the digest's name.
-    pub(super) fn write(dir: &Path, object: &Value) -> Result<Self> {
-        let draft = dir.join("draft");
-        fs::write(&draft, object.to_string()).map_err(Error::io(draft.display()))?;
-        let blob = Self::of(draft)?;
+    /// Writes a JSON value to a file in `dir` that is named after its digest.
+    pub(super) fn write_json(dir: &Path, object: &Value) -> Result<Self> {
+        let temp_path = dir.join("draft");
+        fs::write(&temp_path, object.to_string()).map_err(Error::io(temp_path.display()))?;
+        let blob = Self::from_file(temp_path)?;
         let path = dir.join(&blob.digest);
         fs::rename(&blob.path, &path).map_err(Error::io(path.display()))?;
         Ok(Self { path, ..blob })
     }
 
-    pub(super) fn of(path: PathBuf) -> Result<Self> {
+    pub(super) fn from_file(path: PathBuf) -> Result<Self> {
         let content = fs::read(&path).map_err(Error::io(path.display()))?;
         let digits = Sha256::digest(&content);
-        let digits: String = digits.iter().map(|it| format!("{it:02x}")).collect();
+        let digits: String = digits.iter().map(|byte| format!("{byte:02x}")).collect();
         Ok(Self {
             digest: format!("sha256:{digits}"),
             size: content.len() as u64,
@@ -58,84 +58,95 @@ impl Blob {
 }
 
 impl Layer {
-    pub(super) fn dir(mut self, path: &'static str, mode: u32) -> Self {
+    pub(super) fn add_dir(mut self, path: &'static str, mode: u32) -> Self {
         self.dirs.push((path, mode));
         self
     }
 
-    pub(super) fn link(mut self, path: impl Into<String>, to: impl Into<String>) -> Self {
-        self.links.push((path.into(), to.into()));
+    pub(super) fn add_symlink(
+        mut self,
+        path: impl Into<String>,
+        target: impl Into<String>,
+    ) -> Self {
+        self.symlinks.push((path.into(), target.into()));
         self
     }
 
-    pub(super) fn text(mut self, path: &'static str, mode: u32, text: &str) -> Self {
-        self.texts.push((path, mode, text.to_owned()));
+    pub(super) fn add_text_file(mut self, path: &'static str, mode: u32, text: &str) -> Self {
+        self.text_files.push((path, mode, text.to_owned()));
         self
     }
 
-    /// A file or a whole directory, at the same path as here.
-    pub(super) fn copy(mut self, path: &Path) -> Result<Self> {
-        let mut left = vec![path.to_owned()];
-        while let Some(path) = left.pop() {
+    /// Adds a host file or directory tree at the same path in the layer.
+    pub(super) fn add_host_path(mut self, path: &Path) -> Result<Self> {
+        let mut pending = vec![path.to_owned()];
+        while let Some(path) = pending.pop() {
             if !path.is_dir() {
-                self.files.insert(path.clone(), path);
+                self.host_files.insert(path.clone(), path);
                 continue;
             }
             for entry in fs::read_dir(&path).map_err(Error::io(path.display()))? {
-                left.push(entry.map_err(Error::io(path.display()))?.path());
+                pending.push(entry.map_err(Error::io(path.display()))?.path());
             }
         }
         Ok(self)
     }
 
-    /// A program or a module, at this path, with its libraries at their own.
-    pub(super) fn program(mut self, path: &Path, to: &str) -> Result<Self> {
-        // It fails for what is linked to none.
-        let listed = run(tool("ldd").arg(path)).unwrap_or_default();
-        for library in listed.split_whitespace().filter(|it| it.starts_with('/')) {
+    /// Adds the host binary or module at `path` as `destination`, and its shared libraries at their
+    /// host paths.
+    pub(super) fn add_binary(mut self, path: &Path, destination: &str) -> Result<Self> {
+        // `ldd` fails for statically linked binaries, which need no libraries.
+        let ldd_output = run_command(system_command("ldd").arg(path)).unwrap_or_default();
+        for library in ldd_output
+            .split_whitespace()
+            .filter(|word| word.starts_with('/'))
+        {
             let library = Path::new(library);
-            // Debian's /lib is a link to /usr/lib, and so it is in images.
-            let dir = library.parent().and_then(|it| it.canonicalize().ok());
+            // On Debian and in the images, /lib is a symlink to /usr/lib.
+            let dir = library
+                .parent()
+                .and_then(|parent| parent.canonicalize().ok());
             if let (Some(dir), Some(name)) = (dir, library.file_name()) {
-                self.files.insert(dir.join(name), library.to_owned());
+                self.host_files.insert(dir.join(name), library.to_owned());
             }
         }
-        self.files.insert(PathBuf::from(to), path.to_owned());
+        self.host_files
+            .insert(PathBuf::from(destination), path.to_owned());
         Ok(self)
     }
 
-    /// Programs of this machine by their names, as `/usr/bin/NAME`.
-    pub(super) fn programs(self, names: &[&str]) -> Result<Self> {
+    /// Looks up binaries in the host's `PATH` and adds each as `/usr/bin/NAME`.
+    pub(super) fn add_binaries_from_path(self, names: &[&str]) -> Result<Self> {
         names.iter().try_fold(self, |layer, name| {
-            let found = run(tool("which").arg(name))?;
-            layer.program(Path::new(found.trim()), &format!("/usr/bin/{name}"))
+            let found = run_command(system_command("which").arg(name))?;
+            layer.add_binary(Path::new(found.trim()), &format!("/usr/bin/{name}"))
         })
     }
 
-    /// Writes it as an archive.
-    pub(super) fn write(&self, path: &Path) -> Result<Blob> {
-        self.archive(path).map_err(Error::io(path.display()))?;
-        Blob::of(path.to_owned())
+    /// Writes the layer as a tar archive at `path` and returns it as a blob.
+    pub(super) fn write_blob(&self, path: &Path) -> Result<Blob> {
+        self.write_tar(path).map_err(Error::io(path.display()))?;
+        Blob::from_file(path.to_owned())
     }
 
-    fn archive(&self, path: &Path) -> io::Result<()> {
+    fn write_tar(&self, path: &Path) -> io::Result<()> {
         let mut archive = Builder::new(BufWriter::new(File::create(path)?));
         for (path, mode) in &self.dirs {
-            let mut header = header(EntryType::Directory, *mode);
-            archive.append_data(&mut header, inside(path), io::empty())?;
+            let mut header = new_tar_header(EntryType::Directory, *mode);
+            archive.append_data(&mut header, to_archive_path(path), io::empty())?;
         }
-        for (path, to) in &self.links {
-            let mut header = header(EntryType::Symlink, 0o777);
-            archive.append_link(&mut header, inside(path), to)?;
+        for (path, to) in &self.symlinks {
+            let mut header = new_tar_header(EntryType::Symlink, 0o777);
+            archive.append_link(&mut header, to_archive_path(path), to)?;
         }
-        for (path, mode, text) in &self.texts {
-            let mut header = header(EntryType::Regular, *mode);
+        for (path, mode, text) in &self.text_files {
+            let mut header = new_tar_header(EntryType::Regular, *mode);
             header.set_size(text.len() as u64);
-            archive.append_data(&mut header, inside(path), text.as_bytes())?;
+            archive.append_data(&mut header, to_archive_path(path), text.as_bytes())?;
         }
-        for (to, from) in &self.files {
+        for (to, from) in &self.host_files {
             let content = fs::read(from)?;
-            let mut header = header(EntryType::Regular, 0o755);
+            let mut header = new_tar_header(EntryType::Regular, 0o755);
             header.set_size(content.len() as u64);
             let to = to.strip_prefix("/").unwrap_or(to);
             archive.append_data(&mut header, to, &content[..])?;
@@ -144,13 +155,14 @@ impl Layer {
     }
 }
 
-/// Archives have paths without the first slash.
-fn inside(path: &str) -> &str {
+/// Strips the leading slash, because paths in a tar archive are relative.
+fn to_archive_path(path: &str) -> &str {
     path.trim_start_matches('/')
 }
 
-/// Of root's, and of no certain time.
-fn header(kind: EntryType, mode: u32) -> Header {
+/// Creates a tar header for an empty entry, leaving the owner (root) and the modification time at
+/// zero.
+fn new_tar_header(kind: EntryType, mode: u32) -> Header {
     let mut header = Header::new_gnu();
     header.set_entry_type(kind);
     header.set_mode(mode);

@@ -1,15 +1,15 @@
-//! The images that the lab's nodes pull. They are made of programs of this machine, when a node first
-//! asks for them.
+//! Builds the container images that the lab's nodes pull. Each image is assembled from the host's
+//! binaries on its first pull.
 //!
 //! | image | program |
 //! |---|---|
-//! | `nginx` | nginx, which answers with the pod's name |
+//! | `nginx` | nginx, which responds with the pod's name |
 //! | `ingress-nginx/controller` | nginx, configured by Ingress objects |
 //! | `postgres` | PostgreSQL |
 //! | `busybox`, `curl` and other tools | a shell |
-//! | `agnhost`, `coredns`, `echo-basic`, `metrics-server`, `naru`, MetalLB's two | the program itself |
-//! | `hpa-example` | as any other, with some milliseconds of work for each request |
-//! | any other | a web server that answers with the pod's name |
+//! | `agnhost`, `coredns`, `echo-basic`, `metrics-server`, `naru`, MetalLB's images | the real program |
+//! | `hpa-example` | the lab's web server, with 2 ms of CPU time per request |
+//! | any other | the lab's web server, which responds with the pod's name |
 
 mod content;
 mod layer;
@@ -24,96 +24,100 @@ use std::{
 
 use serde_json::{Value, json};
 
-pub(crate) use self::serve::ADDRESS;
-use self::{content::Image, layer::Blob};
+pub(crate) use self::serve::REGISTRY_ADDRESS;
+use self::{content::ImageSpec, layer::Blob};
 use crate::error::{Error, Result};
 
-/// The kind of a manifest.
-const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
+/// The media type of an OCI image manifest.
+const MANIFEST_MEDIA_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
 
-/// Images by name.
+/// Builds OCI images on demand and caches their blobs.
 #[derive(Debug)]
-pub(crate) struct Images {
-    /// Where all their files are.
+pub(crate) struct ImageStore {
+    /// The directory that holds the blob files.
     dir: PathBuf,
-    programs: Programs,
-    /// All files by digest, and layers by name, too.
+    sources: ImageSources,
+    /// All blobs, by digest. Layers are also stored under their layer name.
     blobs: Mutex<BTreeMap<String, Blob>>,
 }
 
-/// Where programs are that do not come from Debian.
+/// Paths of the image contents that do not come from Debian packages.
 #[derive(Clone, Debug)]
-pub(crate) struct Programs {
-    /// `naru-lab`.
-    pub(crate) lab: PathBuf,
-    /// The directory with `agnhost`, `coredns` and others.
-    pub(crate) cluster: PathBuf,
-    /// The archive of Naru's image.
-    pub(crate) naru: PathBuf,
+pub(crate) struct ImageSources {
+    /// The path of the `naru-lab` binary.
+    pub(crate) lab_binary: PathBuf,
+    /// The directory that holds `agnhost`, `coredns` and the other Kubernetes binaries.
+    pub(crate) kubernetes_binary_dir: PathBuf,
+    /// The tar archive of Naru's container image.
+    pub(crate) naru_image_archive: PathBuf,
 }
 
-impl Images {
-    pub(crate) fn new(dir: PathBuf, programs: Programs) -> Result<Self> {
+impl ImageStore {
+    pub(crate) fn new(dir: PathBuf, sources: ImageSources) -> Result<Self> {
         fs::create_dir_all(&dir).map_err(Error::io(dir.display()))?;
         Ok(Self {
             dir,
-            programs,
+            sources,
             blobs: Mutex::default(),
         })
     }
 
-    /// What has this digest.
-    fn blob(&self, digest: &str) -> Result<Blob> {
+    /// Returns the blob with this digest.
+    fn find_blob(&self, digest: &str) -> Result<Blob> {
         let blobs = self.blobs.lock().unwrap_or_else(PoisonError::into_inner);
         let found = blobs.get(digest).cloned();
-        found.ok_or_else(|| Error::new(digest, "is of no image"))
+        found.ok_or_else(|| Error::new(digest, "does not belong to any image"))
     }
 
-    /// The manifest of an image, which is made where there is none yet.
-    fn manifest(&self, name: &str, tag: &str) -> Result<Blob> {
-        // One at a time: the next one needs the same layers.
+    /// Builds the manifest of an image, and any of its layers that are not cached yet.
+    fn build_manifest(&self, name: &str, tag: &str) -> Result<Blob> {
+        // Hold the lock while building, because concurrent pulls need the same layers.
         let mut blobs = self.blobs.lock().unwrap_or_else(PoisonError::into_inner);
         let (config, layers) = match name.rsplit('/').next() == Some("naru") {
-            true => self.unpack()?,
-            false => self.make(&mut blobs, name, tag)?,
+            true => self.unpack_naru_image()?,
+            false => self.build_image(&mut blobs, name, tag)?,
         };
-        let part = |kind: &str, it: &Blob| {
+        let descriptor = |kind: &str, blob: &Blob| {
             let kind = format!("application/vnd.oci.image.{kind}");
-            json!({ "mediaType": kind, "digest": it.digest, "size": it.size })
+            json!({ "mediaType": kind, "digest": blob.digest, "size": blob.size })
         };
-        let parts = layers.iter().map(|it| part("layer.v1.tar", it));
+        let layer_descriptors = layers.iter().map(|layer| descriptor("layer.v1.tar", layer));
         let manifest = json!({
             "schemaVersion": 2,
-            "mediaType": MANIFEST,
-            "config": part("config.v1+json", &config),
-            "layers": parts.collect::<Vec<_>>(),
+            "mediaType": MANIFEST_MEDIA_TYPE,
+            "config": descriptor("config.v1+json", &config),
+            "layers": layer_descriptors.collect::<Vec<_>>(),
         });
-        let manifest = Blob::write(&self.dir, &manifest)?;
+        let manifest = Blob::write_json(&self.dir, &manifest)?;
         for blob in layers.into_iter().chain([config, manifest.clone()]) {
             blobs.insert(blob.digest.clone(), blob);
         }
         Ok(manifest)
     }
 
-    /// The configuration and the layers of an image that the lab makes.
-    fn make(
+    /// Builds the config blob and the layers of an image from the host's binaries.
+    fn build_image(
         &self,
         blobs: &mut BTreeMap<String, Blob>,
         name: &str,
         tag: &str,
     ) -> Result<(Blob, Vec<Blob>)> {
-        let image = Image::named(name);
+        let image = ImageSpec::for_name(name);
         let mut layers = Vec::new();
         for name in image.layers {
             if !blobs.contains_key(*name) {
-                let Programs { lab, cluster, .. } = &self.programs;
-                let layer = content::layer(name, lab, cluster)?;
-                let blob = layer.write(&self.dir.join(format!("{name}.tar")))?;
+                let ImageSources {
+                    lab_binary,
+                    kubernetes_binary_dir,
+                    ..
+                } = &self.sources;
+                let layer = content::build_layer(name, lab_binary, kubernetes_binary_dir)?;
+                let blob = layer.write_blob(&self.dir.join(format!("{name}.tar")))?;
                 blobs.insert((*name).to_owned(), blob);
             }
             layers.extend(blobs.get(*name).cloned());
         }
-        let digests: Vec<&str> = layers.iter().map(|it| &*it.digest).collect();
+        let digests: Vec<&str> = layers.iter().map(|layer| &*layer.digest).collect();
         let config = json!({
             "architecture": "amd64",
             "os": "linux",
@@ -125,21 +129,21 @@ impl Images {
             },
             "rootfs": { "type": "layers", "diff_ids": digests },
         });
-        Ok((Blob::write(&self.dir, &config)?, layers))
+        Ok((Blob::write_json(&self.dir, &config)?, layers))
     }
 
-    /// The same of Naru's image, which is there as an archive.
-    fn unpack(&self) -> Result<(Blob, Vec<Blob>)> {
-        let (archive, dir) = (&self.programs.naru, self.dir.join("naru"));
-        let failed = || Error::io(archive.display());
-        let file = File::open(archive).map_err(failed())?;
-        tar::Archive::new(file).unpack(&dir).map_err(failed())?;
-        let text = fs::read_to_string(dir.join("manifest.json")).map_err(failed())?;
-        let listed: Value = serde_json::from_str(&text).unwrap_or_default();
-        let blob = |name: &Value| Blob::of(dir.join(name.as_str().unwrap_or_default()));
-        let layers = listed[0]["Layers"].as_array().into_iter().flatten();
+    /// Unpacks the archive of Naru's image, and returns its config blob and layers.
+    fn unpack_naru_image(&self) -> Result<(Blob, Vec<Blob>)> {
+        let (archive, dir) = (&self.sources.naru_image_archive, self.dir.join("naru"));
+        let io_error = || Error::io(archive.display());
+        let file = File::open(archive).map_err(io_error())?;
+        tar::Archive::new(file).unpack(&dir).map_err(io_error())?;
+        let text = fs::read_to_string(dir.join("manifest.json")).map_err(io_error())?;
+        let manifest: Value = serde_json::from_str(&text).unwrap_or_default();
+        let blob = |name: &Value| Blob::from_file(dir.join(name.as_str().unwrap_or_default()));
+        let layers = manifest[0]["Layers"].as_array().into_iter().flatten();
         Ok((
-            blob(&listed[0]["Config"])?,
+            blob(&manifest[0]["Config"])?,
             layers.map(blob).collect::<Result<_>>()?,
         ))
     }

@@ -1,4 +1,4 @@
-//! Serves images as a registry does.
+//! Serves the lab's images over the OCI registry pull API.
 
 use std::{net::Ipv4Addr, sync::Arc};
 
@@ -11,59 +11,66 @@ use axum::{
 };
 use tokio::net::TcpListener;
 
-use super::{Images, MANIFEST};
+use super::{ImageStore, MANIFEST_MEDIA_TYPE};
 use crate::{
-    background::{Background, Shared},
+    background::{BackgroundTask, TaskState},
     error::{Error, Result},
     netns::NetNs,
 };
 
-/// Where each node has its registry.
-pub(crate) const ADDRESS: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 5000);
+/// The address and port of the registry in each node's network namespace.
+pub(crate) const REGISTRY_ADDRESS: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 5000);
 
-impl Images {
-    /// Serves them in a node's namespace until that is dropped.
-    pub(crate) fn serve(self: &Arc<Self>, node: &NetNs) -> Background<()> {
+impl ImageStore {
+    /// Starts an image registry in a node's namespace. The registry runs until the returned task is
+    /// dropped.
+    pub(crate) fn start_registry(self: &Arc<Self>, node: &NetNs) -> BackgroundTask<()> {
         let images = Arc::clone(self);
-        Background::run(node, (), move |background| {
+        BackgroundTask::spawn(node, (), move |background| {
             let mut runtime = tokio::runtime::Builder::new_current_thread();
             let runtime = runtime.enable_all().build();
-            let runtime = runtime.map_err(Error::io("a runtime"))?;
-            runtime.block_on(run(images, background))
+            let runtime = runtime.map_err(Error::io("creating a Tokio runtime"))?;
+            runtime.block_on(serve_registry(images, background))
         })
     }
 }
 
-async fn run(images: Arc<Images>, background: &Shared<()>) -> Result<()> {
-    let failed = || Error::io("the registry of a node");
-    let listener = TcpListener::bind(ADDRESS).await.map_err(failed())?;
+async fn serve_registry(images: Arc<ImageStore>, background: &TaskState<()>) -> Result<()> {
+    let io_error = || Error::io("the registry of a node");
+    let listener = TcpListener::bind(REGISTRY_ADDRESS)
+        .await
+        .map_err(io_error())?;
     let routes = Router::new()
         .route("/v2/", get(StatusCode::OK))
-        .route("/v2/{*path}", get(answer))
+        .route("/v2/{*path}", get(handle_pull_request))
         .with_state(images);
     let server = axum::serve(listener, routes).into_future();
     tokio::select! {
-        ended = server => ended.map_err(failed()),
-        () = background.stopped() => Ok(()),
+        result = server => result.map_err(io_error()),
+        () = background.wait_for_stop() => Ok(()),
     }
 }
 
-/// `NAME/manifests/TAG`, `NAME/manifests/DIGEST` and `NAME/blobs/DIGEST`.
-async fn answer(State(images): State<Arc<Images>>, Path(path): Path<String>) -> Response {
+/// Handles registry requests for `NAME/manifests/TAG`, `NAME/manifests/DIGEST` and
+/// `NAME/blobs/DIGEST`.
+async fn handle_pull_request(
+    State(images): State<Arc<ImageStore>>,
+    Path(path): Path<String>,
+) -> Response {
     let parts = path.rsplitn(3, '/').collect::<Vec<_>>();
     let [reference, kind, name] = parts[..] else {
         return StatusCode::NOT_FOUND.into_response();
     };
     let found = match reference.starts_with("sha256:") {
-        true => images.blob(reference),
-        false => images.manifest(name, reference),
+        true => images.find_blob(reference),
+        false => images.build_manifest(name, reference),
     };
     let read = found.and_then(|blob| {
         let content = std::fs::read(&blob.path);
         Ok((blob.digest, content.map_err(Error::io("an image"))?))
     });
     let kind = match kind {
-        "manifests" => MANIFEST,
+        "manifests" => MANIFEST_MEDIA_TYPE,
         _ => "application/octet-stream",
     };
     match read {
@@ -72,7 +79,7 @@ async fn answer(State(images): State<Arc<Images>>, Path(path): Path<String>) -> 
             let kind = (header::CONTENT_TYPE, kind.to_owned());
             ([kind, digest], content).into_response()
         }
-        // The kubelet shows it as the reason why a pod does not start.
+        // The kubelet reports this text as the reason for the failed image pull.
         Err(error) => (StatusCode::NOT_FOUND, error.to_string()).into_response(),
     }
 }

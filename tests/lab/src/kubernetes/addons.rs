@@ -1,17 +1,17 @@
-//! What clusters have beside their control plane: DNS, and the API that autoscalers ask.
+//! Installs cluster add-ons: CoreDNS, metrics-server and an address pool for LoadBalancer Services.
 
 use std::net::Ipv4Addr;
 
-use super::Kube;
+use super::KubeCluster;
 use crate::error::Result;
 
-/// Where pods ask for names.
+/// The cluster IP of the DNS Service.
 pub(super) const DNS_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 10);
-/// How long DNS may take to serve.
-const PATIENCE: &str = "100s";
+/// The `kubectl` timeout for an add-on to become available.
+const ROLLOUT_TIMEOUT: &str = "100s";
 
-/// CoreDNS as kubeadm installs it, as far as names of the cluster are concerned.
-const DNS: &str = "
+/// The manifests for CoreDNS as kubeadm installs it, but resolving only names inside the cluster.
+const COREDNS_MANIFESTS: &str = "
 apiVersion: v1
 kind: ServiceAccount
 metadata: {name: coredns, namespace: kube-system}
@@ -84,8 +84,8 @@ spec:
   - {name: dns-tcp, port: 53, protocol: TCP}
 ";
 
-/// metrics-server as its own manifest installs it, and asking more often.
-const METRICS: &str = "
+/// The upstream manifests for metrics-server, with a shorter scrape interval.
+const METRICS_SERVER_MANIFESTS: &str = "
 apiVersion: v1
 kind: ServiceAccount
 metadata: {name: metrics-server, namespace: kube-system}
@@ -160,8 +160,9 @@ spec:
   versionPriority: 100
 ";
 
-/// Addresses for LoadBalancers. Every node announces them.
-const POOL: &str = "
+/// The manifests for an address pool, and an L2Advertisement that lets every node announce its
+/// addresses.
+const POOL_MANIFESTS: &str = "
 apiVersion: metallb.io/v1beta1
 kind: IPAddressPool
 metadata: {name: lan, namespace: naru-system}
@@ -172,36 +173,37 @@ kind: L2Advertisement
 metadata: {name: lan, namespace: naru-system}
 ";
 
-impl Kube {
-    /// Has LoadBalancers get addresses of the LAN, from the first to the last of these, in each family of
+impl KubeCluster {
+    /// Creates an IPAddressPool with the LAN addresses from `first` to `last`, in each IP family of
     /// the cluster.
     pub fn add_pool(&self, [first, last]: [Ipv4Addr; 2]) -> Result<()> {
         let families = self.lab.topology().ip_families;
-        let ends = families
-            .addresses(first)
+        let bounds = families
+            .map_address(first)
             .into_iter()
-            .zip(families.addresses(last));
-        let ranges: Vec<_> = ends
+            .zip(families.map_address(last));
+        let ranges: Vec<_> = bounds
             .map(|(first, last)| format!("{first}-{last}"))
             .collect();
-        self.apply(&POOL.replace("RANGES", &ranges.join(", ")))
+        self.apply_yaml(&POOL_MANIFESTS.replace("RANGES", &ranges.join(", ")))
             .map(drop)
     }
 
-    /// Starts a cluster's DNS behind its cluster IP; returns when it serves.
-    pub fn start_dns(&self) -> Result<()> {
-        let address = self.lab.topology().ip_families.primary(DNS_ADDRESS);
-        self.apply(&DNS.replace("DNS_ADDRESS", &address.to_string()))?;
+    /// Installs CoreDNS and waits for its rollout to finish.
+    pub fn install_coredns(&self) -> Result<()> {
+        let address = self.lab.topology().ip_families.primary_address(DNS_ADDRESS);
+        self.apply_yaml(&COREDNS_MANIFESTS.replace("DNS_ADDRESS", &address.to_string()))?;
         let rollout = "rollout status deployment coredns -n kube-system";
-        self.kubectl(&format!("{rollout} --timeout={PATIENCE}"))
+        self.kubectl(&format!("{rollout} --timeout={ROLLOUT_TIMEOUT}"))
             .map(drop)
     }
 
-    /// Has the API server tell how much CPU pods use, for autoscalers and `kubectl top`.
-    pub fn start_metrics(&self) -> Result<()> {
-        self.apply(METRICS)?;
+    /// Installs metrics-server, which autoscalers and `kubectl top` need, and waits until its API
+    /// is available.
+    pub fn install_metrics_server(&self) -> Result<()> {
+        self.apply_yaml(METRICS_SERVER_MANIFESTS)?;
         let wait = "wait apiservice v1beta1.metrics.k8s.io --for=condition=Available";
-        self.kubectl(&format!("{wait} --timeout={PATIENCE}"))
+        self.kubectl(&format!("{wait} --timeout={ROLLOUT_TIMEOUT}"))
             .map(drop)
     }
 }

@@ -1,4 +1,4 @@
-//! Naru as users deploy it: by `kubectl apply -k deploy`, with what they would have to change.
+//! Installs Naru as users do, with `kubectl apply -k deploy` and a Kustomize overlay for the lab.
 
 use std::{
     collections::BTreeMap,
@@ -13,17 +13,17 @@ use nix::{
 };
 use serde_json::{Value, json};
 
-use super::{Kube, KubeOptions, NAMESPACE, PATIENCE, node};
+use super::{KubeCluster, KubeOptions, NAMESPACE, WAIT_TIMEOUT, node};
 use crate::{
     cgroup::Cgroup,
     error::{Error, Result},
-    naru_cli::Naru,
+    naru_cli::NaruCli,
     topology::{PodRoutes, TUNNEL, UPLINK},
-    wait::until,
+    wait::retry_until_ok,
 };
 
-/// What `kubectl apply -k deploy` reads.
-const DEPLOY: [(&str, &str); 8] = [
+/// The names and contents of the files that `kubectl apply -k deploy` reads.
+const DEPLOY_FILES: [(&str, &str); 8] = [
     (
         "kustomization.yaml",
         include_str!("../../../../deploy/kustomization.yaml"),
@@ -55,93 +55,96 @@ const DEPLOY: [(&str, &str); 8] = [
     ),
 ];
 
-/// The agent that the DaemonSet runs on a node.
+/// A handle to the Naru agent that the DaemonSet runs on one node.
 #[derive(Debug)]
-pub struct Deployed {
-    naru: Naru,
+pub struct DeployedAgent {
+    cli: NaruCli,
     cgroup: Cgroup,
 }
 
-impl Deployed {
-    pub(super) fn new(naru: Naru, cgroup: Cgroup) -> Self {
-        Self { naru, cgroup }
+impl DeployedAgent {
+    pub(super) fn new(cli: NaruCli, cgroup: Cgroup) -> Self {
+        Self { cli, cgroup }
     }
 
-    /// What `naru` says on the node, with `-o json`.
-    pub fn json(&self, args: &[&str]) -> Result<Value> {
-        self.naru.json(args)
+    /// Runs a `naru` subcommand with `-o json` on the node and parses the output.
+    pub fn run_cli_json(&self, args: &[&str]) -> Result<Value> {
+        self.cli.run_json(args)
     }
 
-    /// By which a command that somebody types on the node reaches it.
-    pub fn environment(&self) -> BTreeMap<String, PathBuf> {
-        self.naru.environment()
+    /// Returns the environment variables with which a `naru` command on the node finds this agent.
+    pub fn cli_environment(&self) -> BTreeMap<String, PathBuf> {
+        self.cli.environment()
     }
 
-    /// The number of its process, while it runs.
+    /// Returns the agent's PID on the host, or `None` if the agent is not running.
     pub fn pid(&self) -> Option<u32> {
-        let mut all = self.cgroup.processes().into_iter();
-        all.find(|pid| {
+        let mut pids = self.cgroup.list_pids().into_iter();
+        pids.find(|pid| {
             let line = fs::read_to_string(format!("/proc/{pid}/cmdline"));
-            line.is_ok_and(|it| it.starts_with("/naru\0agent\0"))
+            line.is_ok_and(|cmdline| cmdline.starts_with("/naru\0agent\0"))
         })
     }
 
-    /// Ends it, so that the kubelet starts it again; returns when it answers.
+    /// Sends SIGTERM to the agent, and waits until the kubelet has restarted it and it responds.
     pub fn restart(&self) -> Result<()> {
-        let before = self.pid();
-        if let Some(pid) = before.and_then(|it| i32::try_from(it).ok()) {
+        let old_pid = self.pid();
+        if let Some(pid) = old_pid.and_then(|pid| i32::try_from(pid).ok()) {
             kill(Pid::from_raw(pid), Signal::SIGTERM).map_err(Error::io("the agent"))?;
         }
-        until(PATIENCE, || match self.pid() == before {
-            true => Err(Error::new("the agent", "has not been started again")),
+        retry_until_ok(WAIT_TIMEOUT, || match self.pid() == old_pid {
+            true => Err(Error::new("the agent", "has not been restarted")),
             false => self.wait_ready(Duration::ZERO),
         })
     }
 
-    pub(super) fn wait_ready(&self, patience: Duration) -> Result<()> {
-        until(patience, || self.json(&["status"]).map(drop))
+    pub(super) fn wait_ready(&self, timeout: Duration) -> Result<()> {
+        retry_until_ok(timeout, || self.run_cli_json(&["status"]).map(drop))
     }
 
-    /// Has the node's kernel forget it, as a reboot does.
+    /// Removes the agent's BPF programs and maps from the node's kernel, as a reboot would.
     pub(super) fn detach(&self) -> Result<()> {
-        self.naru.cli(&["detach"]).map(drop)
+        self.cli.run(&["detach"]).map(drop)
     }
 }
 
-impl Kube {
-    /// Applies everything; returns when all agents answer and pools can be created.
-    pub fn deploy(&self) -> Result<()> {
+impl KubeCluster {
+    /// Installs Naru, and waits until all agents respond and the IPAddressPool CRD exists.
+    pub fn install_naru(&self) -> Result<()> {
         let dir = self.lab.dir().join("naru");
         let deploy = dir.join("deploy");
         fs::create_dir_all(&deploy).map_err(Error::io(deploy.display()))?;
-        for (name, text) in DEPLOY {
-            write(&deploy.join(name), text)?;
+        for (name, text) in DEPLOY_FILES {
+            write_file(&deploy.join(name), text)?;
         }
-        let overlay = self.overlay(&self.options).to_string();
-        write(&dir.join("kustomization.yaml"), &overlay)?;
+        let overlay = self.build_kustomize_overlay(&self.options).to_string();
+        write_file(&dir.join("kustomization.yaml"), &overlay)?;
         self.kubectl(&format!("apply -k {}", dir.display()))?;
         for agent in self.agents.values() {
-            agent.wait_ready(PATIENCE)?;
+            agent.wait_ready(WAIT_TIMEOUT)?;
         }
-        // The controller installs this definition last.
-        until(PATIENCE, || self.kubectl("get ipaddresspools").map(drop))
+        // The controller installs the IPAddressPool CRD last.
+        retry_until_ok(WAIT_TIMEOUT, || {
+            self.kubectl("get ipaddresspools").map(drop)
+        })
     }
 
-    /// What is to be changed for the lab.
-    fn overlay(&self, options: &KubeOptions) -> Value {
+    /// Builds the Kustomize overlay that adapts the manifests in `deploy/` to the lab.
+    fn build_kustomize_overlay(&self, options: &KubeOptions) -> Value {
         let topology = self.lab.topology();
         let mut args = Vec::new();
         if topology.pod_routes == PodRoutes::Vxlan {
             args.extend([UPLINK, TUNNEL].map(|name| format!("--interface={name}")));
         }
-        args.extend(options.args.iter().cloned());
+        args.extend(options.agent_args.iter().cloned());
         let agent = json!({
             "apiVersion": "apps/v1",
             "kind": "DaemonSet",
             "metadata": { "name": "naru-agent", "namespace": NAMESPACE },
             "spec": { "template": { "spec": {
-                // All nodes are on one machine, each with a part of its cgroups.
-                "volumes": [{ "name": "cgroup", "hostPath": { "path": node::CGROUP } }],
+                // All nodes share one host, so each agent mounts only its own node's cgroup
+                // subtree.
+                "volumes": [{ "name": "cgroup", "hostPath": { "path": node::NODE_CGROUP_PATH } }],
             } } },
         });
         let mut patches = vec![json!({ "patch": agent.to_string() })];
@@ -151,7 +154,7 @@ impl Kube {
         ] {
             let path = "/spec/template/spec/containers/0/args/-";
             let add = args.iter();
-            let add = add.map(|it| json!({ "op": "add", "path": path, "value": it }));
+            let add = add.map(|arg| json!({ "op": "add", "path": path, "value": arg }));
             let add: Vec<_> = add.collect();
             if !add.is_empty() {
                 let patch = Value::from(add).to_string();
@@ -162,12 +165,12 @@ impl Kube {
             "apiVersion": "kustomize.config.k8s.io/v1beta1",
             "kind": "Kustomization",
             "resources": ["deploy"],
-            "replicas": [{ "name": "naru-controller", "count": options.controllers }],
+            "replicas": [{ "name": "naru-controller", "count": options.controller_replicas }],
             "patches": patches,
         })
     }
 }
 
-fn write(path: &Path, text: &str) -> Result<()> {
+fn write_file(path: &Path, text: &str) -> Result<()> {
     fs::write(path, text).map_err(Error::io(path.display()))
 }

@@ -1,5 +1,5 @@
-//! A Kubernetes cluster of the lab: a control plane, nodes with containerd and a kubelet, and Naru as
-//! users deploy it.
+//! A Kubernetes cluster in the lab: a control plane, nodes with containerd and a kubelet, and Naru
+//! installed from the manifests in `deploy/`.
 
 mod addons;
 mod client;
@@ -11,144 +11,151 @@ mod objects;
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
-use self::node::Machine;
+use self::node::KubeNode;
 pub use self::{
-    deployed::Deployed,
-    endpoints::ReadySince,
-    networking::{KubeProxy, PodNetwork},
+    deployed::DeployedAgent,
+    endpoints::PodReadyTimes,
+    networking::{KubeProxyMode, PodNetwork},
 };
 use crate::{
-    background::Background,
+    background::BackgroundTask,
     cgroup::Cgroup,
     controlplane::ControlPlane,
     error::{Error, Result},
-    images::{Images, Programs},
+    images::{ImageSources, ImageStore},
     lab::Lab,
-    naru_cli::Naru,
+    naru_cli::NaruCli,
     topology::Topology,
 };
 
-/// How long anything may take that is waited for: all of it runs on a few cores.
-const PATIENCE: Duration = Duration::from_secs(120);
-/// Where Naru's objects are.
+/// Timeout for every wait in the cluster. It is long because all components share a few CPU cores.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
+/// The Kubernetes namespace in which Naru is installed.
 const NAMESPACE: &str = "naru-system";
 
-/// How to build a cluster.
+/// Options for building a Kubernetes cluster in the lab.
 #[derive(Clone, Debug)]
 pub struct KubeOptions {
-    /// The command `naru` for the machines.
-    pub naru: PathBuf,
-    /// The archive of the image that the cluster runs.
-    pub image: PathBuf,
-    /// The directory with `etcd`, `kube-apiserver`, `kube-controller-manager`, `kube-scheduler`,
-    /// `kubelet`, `kubectl`, `coredns`, `metrics-server`, `agnhost`, `kube-proxy`, `flanneld` and
-    /// `network-policies`.
-    pub control_plane: PathBuf,
-    /// The machines; without pods.
+    /// The path of the `naru` binary used to run CLI commands on the nodes.
+    pub naru_binary: PathBuf,
+    /// The tar archive of the Naru container image that the cluster runs.
+    pub image_archive: PathBuf,
+    /// The directory that holds the binaries `etcd`, `kube-apiserver`, `kube-controller-manager`,
+    /// `kube-scheduler`, `kubelet`, `kubectl`, `coredns`, `metrics-server`, `agnhost`,
+    /// `kube-proxy`, `flanneld` and `network-policies`.
+    pub binary_dir: PathBuf,
+    /// The nodes and clients. The topology should have no pods, because Kubernetes creates them.
     pub topology: Topology,
-    /// The software that connects the pods.
+    /// The pod network (CNI) that the cluster uses.
     pub pod_network: PodNetwork,
-    /// The kube-proxy that runs before Naru is installed. [`Kube::set_kube_proxy`] changes it later.
-    pub kube_proxy: KubeProxy,
-    /// Whether NetworkPolicies are enforced.
+    /// The mode of the kube-proxy that starts before Naru is installed.
+    /// [`KubeCluster::set_kube_proxy`] changes it later.
+    pub kube_proxy: KubeProxyMode,
+    /// If true, a NetworkPolicy controller runs on every node.
     pub network_policies: bool,
-    /// Whether [`Kube::start`] installs Naru. If not, [`Kube::deploy`] does it later.
+    /// If true, [`KubeCluster::start`] installs Naru. Otherwise, call [`KubeCluster::install_naru`]
+    /// later.
     pub installs_naru: bool,
-    /// So many controllers.
-    pub controllers: usize,
-    /// Further arguments of each agent.
-    pub args: Vec<String>,
-    /// Further arguments of each controller.
+    /// The number of replicas of the Naru controller.
+    pub controller_replicas: usize,
+    /// Additional command-line arguments for each agent.
+    pub agent_args: Vec<String>,
+    /// Additional command-line arguments for each controller.
     pub controller_args: Vec<String>,
 }
 
-/// A cluster. Dropping it removes it.
+/// A running Kubernetes cluster in the lab. Dropping this value removes the cluster.
 #[derive(Debug)]
-pub struct Kube {
-    // What ends first stands first.
-    machines: BTreeMap<String, Machine>,
-    agents: BTreeMap<String, Deployed>,
-    _registries: Vec<Background<()>>,
-    plane: ControlPlane,
+pub struct KubeCluster {
+    // Fields drop in declaration order: the nodes stop first, and the lab is removed last.
+    nodes: BTreeMap<String, KubeNode>,
+    agents: BTreeMap<String, DeployedAgent>,
+    _registries: Vec<BackgroundTask<()>>,
+    control_plane: ControlPlane,
     options: KubeOptions,
     lab: Lab,
 }
 
 impl KubeOptions {
-    /// The class room, with one controller.
+    /// Creates options for the three-node tutorial topology, with one Naru controller and no
+    /// kube-proxy.
     pub fn new(
         naru: impl Into<PathBuf>,
         image: impl Into<PathBuf>,
-        control_plane: impl Into<PathBuf>,
+        binary_dir: impl Into<PathBuf>,
     ) -> Self {
         Self {
-            naru: naru.into(),
-            image: image.into(),
-            control_plane: control_plane.into(),
-            topology: Topology::nuc_without_pods(),
+            naru_binary: naru.into(),
+            image_archive: image.into(),
+            binary_dir: binary_dir.into(),
+            topology: Topology::three_nodes_no_pods(),
             pod_network: PodNetwork::Lab,
-            kube_proxy: KubeProxy::None,
+            kube_proxy: KubeProxyMode::None,
             network_policies: false,
             installs_naru: true,
-            controllers: 1,
-            args: Vec::new(),
+            controller_replicas: 1,
+            agent_args: Vec::new(),
             controller_args: Vec::new(),
         }
     }
 }
 
-impl Kube {
-    /// Starts all of it; returns when the nodes and the agents are ready.
+impl KubeCluster {
+    /// Starts the control plane and the nodes, installs Naru if configured, and waits until all are
+    /// ready.
     pub fn start(options: KubeOptions) -> Result<Self> {
-        networking::check_options(&options)?;
+        networking::validate_options(&options)?;
         let lab = Lab::build(options.topology.clone())?;
         let nodes = lab.topology().nodes.clone();
-        let (first, dir) = (lab.node(&nodes[0].name), lab.dir().join("controlplane"));
-        let (programs, families) = (&options.control_plane, lab.topology().ip_families);
-        let plane = ControlPlane::start(programs, first.clone(), nodes[0].address, families, &dir)?;
-        let images = Programs {
-            lab: lab.program().to_owned(),
-            cluster: programs.clone(),
-            naru: options.image.clone(),
+        let (first, dir) = (lab.netns(&nodes[0].name), lab.dir().join("controlplane"));
+        let (binary_dir, families) = (&options.binary_dir, lab.topology().ip_families);
+        let control_plane =
+            ControlPlane::start(binary_dir, first.clone(), nodes[0].address, families, &dir)?;
+        let images = ImageSources {
+            lab_binary: lab.lab_binary().to_owned(),
+            kubernetes_binary_dir: binary_dir.clone(),
+            naru_image_archive: options.image_archive.clone(),
         };
-        let images = Arc::new(Images::new(lab.disks().join("images"), images)?);
-        let registries = nodes.iter().map(|it| images.serve(lab.node(&it.name)));
+        let images = Arc::new(ImageStore::new(lab.disks_dir().join("images"), images)?);
+        let registries = nodes
+            .iter()
+            .map(|node| images.start_registry(lab.netns(&node.name)));
         let mut kube = Self {
-            machines: BTreeMap::new(),
+            nodes: BTreeMap::new(),
             agents: BTreeMap::new(),
             _registries: registries.collect(),
-            plane,
+            control_plane,
             options,
             lab,
         };
         for node in &nodes {
-            let (name, config) = (&node.name, kube.plane.kubeconfig());
-            let (programs, network) = (&kube.options.control_plane, kube.options.pod_network);
+            let (name, config) = (&node.name, kube.control_plane.kubeconfig_path());
+            let (binary_dir, network) = (&kube.options.binary_dir, kube.options.pod_network);
             networking::prepare_node(&kube.lab, node, network)?;
-            let machine = Machine::make(&kube.lab, node, network, programs, &config)?;
+            let machine = KubeNode::create(&kube.lab, node, network, binary_dir, &config)?;
             machine.start()?;
-            let naru = Naru {
-                program: kube.options.naru.clone(),
-                namespace: kube.lab.node(name).clone(),
-                pins: kube.lab.pins(name).join("naru"),
-                state: machine.file("/var/lib/naru"),
-                run: machine.file("/run/naru"),
+            let naru = NaruCli {
+                binary: kube.options.naru_binary.clone(),
+                namespace: kube.lab.netns(name).clone(),
+                pin_dir: kube.lab.pin_dir(name).join("naru"),
+                state_dir: machine.host_path("/var/lib/naru"),
+                run_dir: machine.host_path("/run/naru"),
             };
-            let agent = Deployed::new(naru, machine.cgroup().clone());
+            let agent = DeployedAgent::new(naru, machine.cgroup().clone());
             kube.agents.insert(name.clone(), agent);
-            kube.machines.insert(name.clone(), machine);
+            kube.nodes.insert(name.clone(), machine);
         }
-        for machine in kube.machines.values() {
-            kube.wait_node(machine)?;
+        for machine in kube.nodes.values() {
+            kube.wait_for_node_ready(machine)?;
         }
-        kube.start_neighbours(|| match kube.options.installs_naru {
-            true => kube.deploy(),
+        kube.start_networking(|| match kube.options.installs_naru {
+            true => kube.install_naru(),
             false => Ok(()),
         })?;
         Ok(kube)
     }
 
-    /// The LAN.
+    /// Returns the lab that the cluster runs in.
     pub fn lab(&self) -> &Lab {
         &self.lab
     }
@@ -158,91 +165,95 @@ impl Kube {
         &self.options
     }
 
-    /// The control plane.
-    pub fn plane(&self) -> &ControlPlane {
-        &self.plane
+    /// Returns the cluster's control plane.
+    pub fn control_plane(&self) -> &ControlPlane {
+        &self.control_plane
     }
 
-    /// The agent of a node.
-    pub fn agent(&self, node: &str) -> Result<&Deployed> {
-        known(&self.agents, node)
+    /// Returns the Naru agent of a node, or an error if there is no such node.
+    pub fn agent(&self, node: &str) -> Result<&DeployedAgent> {
+        get_for_node(&self.agents, node)
     }
 
-    /// `kubectl` with these words, as somebody would type them.
+    /// Runs `kubectl` with the whitespace-separated arguments in `line`, and returns its stdout.
     pub fn kubectl(&self, line: &str) -> Result<String> {
         let words: Vec<&str> = line.split_whitespace().collect();
-        self.plane.kubectl(&words)
+        self.control_plane.kubectl(&words)
     }
 
-    /// `kubectl apply -f -` of these objects.
-    pub fn apply(&self, yaml: &str) -> Result<String> {
-        self.plane.apply(yaml)
+    /// Applies YAML manifests with `kubectl apply -f -`.
+    pub fn apply_yaml(&self, yaml: &str) -> Result<String> {
+        self.control_plane.apply_yaml(yaml)
     }
 
-    /// The cgroup of a node, whose processes reach cluster IPs.
-    pub fn cgroup(&self, node: &str) -> Result<&Cgroup> {
-        Ok(known(&self.machines, node)?.cgroup())
+    /// Returns a node's cgroup. Processes in this cgroup can connect to cluster IPs.
+    pub fn node_cgroup(&self, node: &str) -> Result<&Cgroup> {
+        Ok(get_for_node(&self.nodes, node)?.cgroup())
     }
 
-    /// Runs a shell's lines on a node; gives what they print.
-    pub fn shell(&self, node: &str, lines: &str) -> Result<String> {
-        let shell = self.lab.node(node).command("sh");
-        self.cgroup(node)?.run(shell, lines)
+    /// Runs a shell script in a node's network namespace and cgroup, and returns its stdout.
+    pub fn run_on_node(&self, node: &str, script: &str) -> Result<String> {
+        let shell = self.lab.netns(node).command("sh");
+        self.node_cgroup(node)?.run_script(shell, script)
     }
 
-    /// The same in a pod.
-    pub fn exec(&self, pod: &str, lines: &str) -> Result<String> {
-        self.plane.kubectl(&["exec", pod, "--", "sh", "-ec", lines])
+    /// Runs a shell script in a pod with `kubectl exec`, and returns its stdout.
+    pub fn exec_in_pod(&self, pod: &str, script: &str) -> Result<String> {
+        self.control_plane
+            .kubectl(&["exec", pod, "--", "sh", "-ec", script])
     }
 
-    /// Takes a node's power away: its cable, and all that runs on it.
-    pub fn off(&self, node: &str) -> Result<()> {
-        let machine = known(&self.machines, node)?;
-        self.lab.cut(node)?;
+    /// Simulates a power failure: unplugs the node's cable, kills all its processes, and removes
+    /// its BPF state.
+    pub fn power_off(&self, node: &str) -> Result<()> {
+        let machine = get_for_node(&self.nodes, node)?;
+        self.lab.unplug_cable(node)?;
         machine.kill()?;
         self.agent(node)?.detach()
     }
 
-    /// Gives it back.
-    pub fn on(&self, node: &str) -> Result<()> {
-        let machine = known(&self.machines, node)?;
-        self.reset_neighbours(node)?;
-        self.lab.heal(node)?;
+    /// Powers a node on, and waits until the node, its agent and the pod network are ready.
+    pub fn power_on(&self, node: &str) -> Result<()> {
+        let machine = get_for_node(&self.nodes, node)?;
+        self.reset_node_networking(node)?;
+        self.lab.replug_cable(node)?;
         machine.start()?;
-        self.wait_node(machine)?;
-        self.agent(node)?.wait_ready(PATIENCE)?;
+        self.wait_for_node_ready(machine)?;
+        self.agent(node)?.wait_ready(WAIT_TIMEOUT)?;
         self.wait_for_pod_network()
     }
 
-    /// Whether a node has no power.
-    pub fn is_off(&self, node: &str) -> bool {
-        let machine = self.machines.get(node);
-        machine.is_some_and(|it| !it.process().is_running())
+    /// Returns whether a node is powered off.
+    pub fn is_powered_off(&self, node: &str) -> bool {
+        let machine = self.nodes.get(node);
+        machine.is_some_and(|machine| !machine.init_process().is_running())
     }
 
-    /// Removes it, and says so where something could not be removed.
+    /// Stops the cluster and removes the lab. Returns an error if a resource could not be removed.
     pub fn teardown(self) -> Result<()> {
         let Self {
-            machines,
-            plane,
+            nodes,
+            control_plane,
             lab,
             ..
         } = self;
-        drop((machines, plane));
+        drop((nodes, control_plane));
         lab.teardown()
     }
 
-    /// Waits until a node is ready to run pods.
-    fn wait_node(&self, machine: &Machine) -> Result<()> {
-        let of = format!("get --raw=/api/v1/nodes/{}", machine.name());
-        machine.process().wait_ready(PATIENCE, || {
+    /// Waits until a node's `Ready` condition is true.
+    fn wait_for_node_ready(&self, machine: &KubeNode) -> Result<()> {
+        let get_node = format!("get --raw=/api/v1/nodes/{}", machine.name());
+        machine.init_process().wait_ready(WAIT_TIMEOUT, || {
             let node: serde_json::Value =
-                serde_json::from_str(&self.kubectl(&of)?).unwrap_or_default();
+                serde_json::from_str(&self.kubectl(&get_node)?).unwrap_or_default();
             let mut conditions = node["status"]["conditions"]
                 .as_array()
                 .into_iter()
                 .flatten();
-            match conditions.any(|it| it["type"] == "Ready" && it["status"] == "True") {
+            match conditions
+                .any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
+            {
                 true => Ok(()),
                 false => Err(Error::new(machine.name(), "is not ready")),
             }
@@ -250,7 +261,9 @@ impl Kube {
     }
 }
 
-/// What a node has.
-fn known<'a, T>(all: &'a BTreeMap<String, T>, node: &str) -> Result<&'a T> {
-    all.get(node).ok_or_else(|| Error::new(node, "is no node"))
+/// Looks up a node's entry in a per-node map, and returns an error for an unknown node.
+fn get_for_node<'a, T>(by_node: &'a BTreeMap<String, T>, node: &str) -> Result<&'a T> {
+    by_node
+        .get(node)
+        .ok_or_else(|| Error::new(node, "is not a node of the cluster"))
 }

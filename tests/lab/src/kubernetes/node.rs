@@ -1,4 +1,4 @@
-//! What runs on a node: containerd and a kubelet, with files, mounts and processes of their own.
+//! Runs a Kubernetes node: containerd and a kubelet in their own mount and PID namespaces.
 
 use std::{
     fs,
@@ -13,142 +13,154 @@ use serde_json::json;
 use super::networking::PodNetwork;
 use crate::{
     cgroup::Cgroup,
-    cluster::write_private,
+    cluster::write_private_file,
     error::{Error, Result},
     images,
-    ip_families::{IpFamilies, listed},
+    ip_families::{IpFamilies, join_with_commas},
     lab::Lab,
     netns::NetNs,
     process::Process,
     topology::{Node, PodRoutes},
 };
 
-/// What the first process does.
-const SCRIPT: &str = include_str!("machine.sh");
+/// The shell script that runs as PID 1 of the node.
+const INIT_SCRIPT: &str = include_str!("machine.sh");
 /// The CNI plugin of the Calico imitation.
 const CALICO_PLUGIN: &str = include_str!("calico-cni.sh");
-/// The machine's CNI plugins that nodes use, and the directory in which Debian installs them.
+/// The host's CNI plugins that the nodes use, and the directory in which Debian installs them.
 const PLUGINS: [&str; 4] = ["bridge", "host-local", "loopback", "portmap"];
 const PLUGIN_DIR: &str = "/usr/lib/cni";
-/// Where a pod of the node finds the node's cgroup.
-pub(super) const CGROUP: &str = "/run/cgroup";
-/// What is left of the LAN's 1,500 bytes in a tunnel.
-const TUNNELLED: u32 = 1450;
+/// The path at which the node's cgroup is mounted on the node, for use as a `hostPath` volume.
+pub(super) const NODE_CGROUP_PATH: &str = "/run/cgroup";
+/// The pod MTU with VXLAN: the LAN's 1,500 bytes minus 50 bytes of encapsulation.
+const VXLAN_MTU: u32 = 1450;
 
-/// A node. It keeps its disk while it has no power.
+/// A Kubernetes node that runs containerd and a kubelet. Its files persist while it is powered off.
 #[derive(Debug)]
-pub(super) struct Machine {
-    node: Node,
+pub(super) struct KubeNode {
+    spec: Node,
     families: IpFamilies,
     namespace: NetNs,
     cgroup: Cgroup,
-    disk: PathBuf,
-    /// Where the lab's own files are, which the node sees as well.
-    files: PathBuf,
-    pins: PathBuf,
-    kubelet: PathBuf,
-    process: Process,
+    disk_dir: PathBuf,
+    /// The lab's directory on the host, which is also visible inside the node.
+    lab_dir: PathBuf,
+    pin_dir: PathBuf,
+    kubelet_binary: PathBuf,
+    init_process: Process,
 }
 
-impl Machine {
-    /// Makes one that has no power yet. `programs` has the kubelet.
-    pub(super) fn make(
+impl KubeNode {
+    /// Creates a node's cgroup and configuration files, without starting the node. `binary_dir`
+    /// holds the kubelet binary.
+    pub(super) fn create(
         lab: &Lab,
         node: &Node,
         network: PodNetwork,
-        programs: &Path,
-        config: &Path,
+        binary_dir: &Path,
+        kubeconfig: &Path,
     ) -> Result<Self> {
-        let disk = lab.disks().join(&node.name);
+        let disk_dir = lab.disks_dir().join(&node.name);
         let machine = Self {
-            namespace: lab.node(&node.name).clone(),
-            cgroup: lab.kubelet_cgroup(&node.name)?,
-            files: lab.dir(),
-            pins: lab.pins(&node.name),
-            kubelet: programs.join("kubelet"),
-            process: Process::new(
+            namespace: lab.netns(&node.name).clone(),
+            cgroup: lab.create_kubelet_cgroup(&node.name)?,
+            lab_dir: lab.dir(),
+            pin_dir: lab.pin_dir(&node.name),
+            kubelet_binary: binary_dir.join("kubelet"),
+            init_process: Process::new(
                 format!("kubelet on {}", node.name),
                 lab.dir().join(format!("{}.log", node.name)),
             ),
-            node: node.clone(),
+            spec: node.clone(),
             families: lab.topology().ip_families,
-            disk,
+            disk_dir,
         };
         let mtu = match (network, lab.topology().pod_routes) {
             (PodNetwork::Lab, PodRoutes::Lan | PodRoutes::Router) => 1500,
-            _ => TUNNELLED,
+            _ => VXLAN_MTU,
         };
-        machine.write("var/lib/containerd.toml", &containerd())?;
+        machine.write_file("var/lib/containerd.toml", &containerd_config())?;
         machine.install_cni_plugins()?;
         let conflist = machine.cni_config(network, mtu);
-        machine.write("var/lib/cni/conf/10-pods.conflist", &conflist)?;
-        machine.write("var/lib/kubelet/config.json", &machine.config())?;
-        let config = fs::read_to_string(config).map_err(Error::io(config.display()))?;
-        write_private(&machine.file("var/lib/kubelet/kubeconfig"), &config)?;
-        machine.write("var/log/containerd.log", "")?;
-        let registry = format!("http://{}:{}", images::ADDRESS.0, images::ADDRESS.1);
+        machine.write_file("var/lib/cni/conf/10-pods.conflist", &conflist)?;
+        machine.write_file("var/lib/kubelet/config.json", &machine.kubelet_config())?;
+        let config = fs::read_to_string(kubeconfig).map_err(Error::io(kubeconfig.display()))?;
+        write_private_file(&machine.host_path("var/lib/kubelet/kubeconfig"), &config)?;
+        machine.write_file("var/log/containerd.log", "")?;
+        let registry = format!(
+            "http://{}:{}",
+            images::REGISTRY_ADDRESS.0,
+            images::REGISTRY_ADDRESS.1
+        );
         let hosts = format!("server = \"{registry}\"\n[host.\"{registry}\"]\n");
-        machine.write("var/lib/registries/_default/hosts.toml", &hosts)?;
-        let tmp = machine.disk.join("var/tmp");
+        machine.write_file("var/lib/registries/_default/hosts.toml", &hosts)?;
+        let tmp = machine.disk_dir.join("var/tmp");
         fs::create_dir_all(&tmp).map_err(Error::io(tmp.display()))?;
-        let run = machine.disk.join("var/run");
+        let run = machine.disk_dir.join("var/run");
         symlink("/run", &run).map_err(Error::io(run.display()))?;
         Ok(machine)
     }
 
-    /// Switches it on.
+    /// Boots the node: clears its `/run`, then starts containerd and the kubelet.
     pub(super) fn start(&self) -> Result<()> {
-        let run = self.disk.join("run");
+        let run = self.disk_dir.join("run");
         match fs::remove_dir_all(&run) {
             Err(error) if error.kind() != ErrorKind::NotFound => {
                 return Err(Error::io(run.display())(error));
             }
             _ => {}
         }
-        fs::create_dir_all(&self.pins).map_err(Error::io(self.pins.display()))?;
+        fs::create_dir_all(&self.pin_dir).map_err(Error::io(self.pin_dir.display()))?;
         let mut command = self.namespace.command("unshare");
-        // All processes of the node end with its first one.
+        // With a PID namespace, killing the node's first process kills all its other processes.
         command
             .args(["--mount", "--propagation", "private", "--pid", "--fork"])
-            .args(["--kill-child", "--mount-proc", "sh", "-ec", SCRIPT, "sh"])
-            .args([&self.disk, &self.files, &self.pins])
-            .args([self.cgroup.path(), &self.kubelet])
+            .args([
+                "--kill-child",
+                "--mount-proc",
+                "sh",
+                "-ec",
+                INIT_SCRIPT,
+                "sh",
+            ])
+            .args([&self.disk_dir, &self.lab_dir, &self.pin_dir])
+            .args([self.cgroup.path(), &self.kubelet_binary])
             .args(["--config=/var/lib/kubelet/config.json"])
             .args(["--kubeconfig=/var/lib/kubelet/kubeconfig"])
-            .arg(format!("--hostname-override={}", self.node.name))
+            .arg(format!("--hostname-override={}", self.spec.name))
             .arg(format!(
                 "--node-ip={}",
-                listed(&self.families.addresses(self.node.address))
+                join_with_commas(&self.families.map_address(self.spec.address))
             ));
-        self.process.launch(&mut command)
+        self.init_process.spawn(&mut command)
     }
 
-    /// Takes its power away.
+    /// Kills all processes of the node and removes the cgroups that its kubelet created.
     pub(super) fn kill(&self) -> Result<()> {
-        self.process.kill()?;
-        self.cgroup.clear()
+        self.init_process.kill()?;
+        self.cgroup.remove_kubelet_cgroups()
     }
 
     pub(super) fn name(&self) -> &str {
-        &self.node.name
+        &self.spec.name
     }
 
-    pub(super) fn process(&self) -> &Process {
-        &self.process
+    pub(super) fn init_process(&self) -> &Process {
+        &self.init_process
     }
 
     pub(super) fn cgroup(&self) -> &Cgroup {
         &self.cgroup
     }
 
-    /// Where a file of the node is, by its path there.
-    pub(super) fn file(&self, path: &str) -> PathBuf {
-        self.disk.join(path.trim_start_matches('/'))
+    /// Translates a path inside the node to the corresponding path on the host.
+    pub(super) fn host_path(&self, path: &str) -> PathBuf {
+        self.disk_dir.join(path.trim_start_matches('/'))
     }
 
-    /// The kubelet's configuration: for a small machine of which it has a part, and quicker to notice
-    /// things than by default.
-    fn config(&self) -> String {
+    /// Returns the KubeletConfiguration as JSON. It suits a node that shares a small host, and has
+    /// a shorter node lease than the default.
+    fn kubelet_config(&self) -> String {
         let cgroup = self.cgroup.path().file_name().unwrap_or_default();
         let config = json!({
             "apiVersion": "kubelet.config.k8s.io/v1beta1",
@@ -157,7 +169,7 @@ impl Machine {
             "authorization": { "mode": "AlwaysAllow" },
             "cgroupDriver": "cgroupfs",
             "cgroupRoot": format!("/{}", cgroup.to_string_lossy()),
-            "clusterDNS": [self.families.primary(super::addons::DNS_ADDRESS)],
+            "clusterDNS": [self.families.primary_address(super::addons::DNS_ADDRESS)],
             "clusterDomain": "cluster.local",
             "containerRuntimeEndpoint": "unix:///run/containerd/containerd.sock",
             "enforceNodeAllocatable": [],
@@ -175,8 +187,8 @@ impl Machine {
 
     fn install_cni_plugins(&self) -> Result<()> {
         let script = "var/lib/cni/bin/calico-imitation";
-        self.write(script, CALICO_PLUGIN)?;
-        let script = self.file(script);
+        self.write_file(script, CALICO_PLUGIN)?;
+        let script = self.host_path(script);
         let executable = fs::Permissions::from_mode(0o755);
         fs::set_permissions(&script, executable).map_err(Error::io(script.display()))?;
         PLUGINS.iter().try_for_each(|name| {
@@ -185,11 +197,13 @@ impl Machine {
         })
     }
 
-    /// Returns the CNI configuration of the node's pods. The bridge exists already.
+    /// Returns the CNI configuration for the node's pods. The lab has already created the bridge.
     fn cni_config(&self, network: PodNetwork, mtu: u32) -> String {
-        let nets = self.families.nets(self.node.pod_net);
-        let ranges = nets.iter().map(|it| json!([{ "subnet": it.to_string() }]));
-        let routes = nets.iter().map(|it| match it {
+        let nets = self.families.map_subnet(self.spec.pod_cidr);
+        let ranges = nets
+            .iter()
+            .map(|subnet| json!([{ "subnet": subnet.to_string() }]));
+        let routes = nets.iter().map(|subnet| match subnet {
             IpNet::V4(_) => json!({ "dst": "0.0.0.0/0" }),
             IpNet::V6(_) => json!({ "dst": "::/0" }),
         });
@@ -219,17 +233,18 @@ impl Machine {
         config.to_string()
     }
 
-    fn write(&self, path: &str, text: &str) -> Result<()> {
-        let path = self.file(path);
-        let failed = || Error::io(path.display());
+    fn write_file(&self, path: &str, text: &str) -> Result<()> {
+        let path = self.host_path(path);
+        let io_error = || Error::io(path.display());
         let dir = path.parent().unwrap_or(&path);
-        fs::create_dir_all(dir).map_err(failed())?;
-        fs::write(&path, text).map_err(failed())
+        fs::create_dir_all(dir).map_err(io_error())?;
+        fs::write(&path, text).map_err(io_error())
     }
 }
 
-/// containerd's configuration: it pulls from the node's registry, whatever an image's name says.
-fn containerd() -> String {
+/// Returns the containerd configuration, which pulls every image from the node's local registry,
+/// whichever registry the image name specifies.
+fn containerd_config() -> String {
     "version = 2
 [plugins.\"io.containerd.grpc.v1.cri\"]
   sandbox_image = \"registry.k8s.io/pause:3.10\"

@@ -1,5 +1,5 @@
-//! Objects that are written many at a time, or whose time counts: `kubectl` takes a tenth of a
-//! second for itself.
+//! Applies objects through the API directly, for bulk or timed writes. Each `kubectl` invocation
+//! would add about 100 ms.
 
 use std::time::Instant;
 
@@ -10,24 +10,27 @@ use kube::{
 };
 use serde_json::Value;
 
-use super::{Kube, client};
+use super::{KubeCluster, client};
 use crate::error::{Error, Result};
 
-/// So many at a time.
-const AT_ONCE: usize = 16;
-/// Who writes, as the objects name it.
-const MANAGER: &str = "naru-lab";
+/// The maximum number of concurrent API requests.
+const MAX_CONCURRENT_REQUESTS: usize = 16;
+/// The field manager name for server-side apply.
+const FIELD_MANAGER: &str = "naru-lab";
 
-impl Kube {
-    /// Has the API server apply these objects; gives when it had taken each.
-    pub fn write(&self, objects: &[Value]) -> Result<Vec<Instant>> {
-        let config = self.plane.kubeconfig();
-        let machine = self.lab.node(&self.lab.topology().nodes[0].name);
-        let written = machine.enter(|| {
+impl KubeCluster {
+    /// Applies objects with server-side apply, and returns the time at which the API server
+    /// accepted each.
+    pub fn apply_objects(&self, objects: &[Value]) -> Result<Vec<Instant>> {
+        let config = self.control_plane.kubeconfig_path();
+        let machine = self.lab.netns(&self.lab.topology().nodes[0].name);
+        let written = machine.run_inside(|| {
             client::block_on(async {
-                let client = client::client(&config).await?;
-                let writing = objects.iter().map(|it| one(client.clone(), it));
-                let writing = stream::iter(writing).buffered(AT_ONCE);
+                let client = client::from_kubeconfig(&config).await?;
+                let writing = objects
+                    .iter()
+                    .map(|object| apply_object(client.clone(), object));
+                let writing = stream::iter(writing).buffered(MAX_CONCURRENT_REQUESTS);
                 writing.try_collect().await
             })
         });
@@ -35,19 +38,19 @@ impl Kube {
     }
 }
 
-async fn one(client: Client, object: &Value) -> Result<Instant> {
-    let text = |at: &str| {
-        let text = object.pointer(at).and_then(Value::as_str);
-        text.ok_or_else(|| Error::new(object, format!("there is no {at}")))
+async fn apply_object(client: Client, object: &Value) -> Result<Instant> {
+    let string_at = |pointer: &str| {
+        let text = object.pointer(pointer).and_then(Value::as_str);
+        text.ok_or_else(|| Error::new(object, format!("missing field {pointer}")))
     };
-    let version = text("/apiVersion")?;
+    let version = string_at("/apiVersion")?;
     let (group, version) = version.rsplit_once('/').unwrap_or(("", version));
-    let (kind, name) = (text("/kind")?, text("/metadata/name")?);
-    let namespace = text("/metadata/namespace")?;
+    let (kind, name) = (string_at("/kind")?, string_at("/metadata/name")?);
+    let namespace = string_at("/metadata/namespace")?;
     let resource = ApiResource::from_gvk(&GroupVersionKind::gvk(group, version, kind));
     let api: Api<DynamicObject> = Api::namespaced_with(client, namespace, &resource);
-    let params = PatchParams::apply(MANAGER).force();
-    let taken = api.patch(name, &params, &Patch::Apply(object)).await;
-    taken.map_err(|error| Error::new(format!("{kind} {namespace}/{name}"), error))?;
+    let params = PatchParams::apply(FIELD_MANAGER).force();
+    let result = api.patch(name, &params, &Patch::Apply(object)).await;
+    result.map_err(|error| Error::new(format!("{kind} {namespace}/{name}"), error))?;
     Ok(Instant::now())
 }

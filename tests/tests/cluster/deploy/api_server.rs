@@ -1,37 +1,38 @@
-//! The agent falls back to the API server's own addresses, and verifies their certificates.
+//! Tests that the agent falls back to the API server's direct addresses, and verifies the TLS
+//! certificate there.
 
 use std::fs;
 
 use naru_lab::AgentOptions;
 
-use super::deploy_env::Desk;
-use crate::harness::{naru, wait};
+use super::deploy_env::DeployEnv;
+use crate::harness::{naru_binary, wait_until};
 
 #[test]
-fn a_stored_address_is_used_only_with_a_certificate_for_the_configured_name() {
-    let desk = Desk::new();
-    let direct = fs::read_to_string(desk.plane.kubeconfig()).unwrap();
+fn fallback_api_server_address_requires_a_certificate_for_the_configured_name() {
+    let env = DeployEnv::new();
+    let kubeconfig = fs::read_to_string(env.control_plane.kubeconfig_path()).unwrap();
     let options = |server: &str| {
-        let file = desk.lab.dir().join("agent.kubeconfig");
-        fs::write(&file, direct.replace("192.168.56.101:6443", server)).unwrap();
-        let options = AgentOptions::new(naru()).args(["--kubernetes", "--kubeconfig"]);
+        let file = env.lab.dir().join("agent.kubeconfig");
+        fs::write(&file, kubeconfig.replace("192.168.56.101:6443", server)).unwrap();
+        let options = AgentOptions::new(naru_binary()).args(["--kubernetes", "--kubeconfig"]);
         options.arg(file)
     };
-    let mut agent = desk
+    let mut agent = env
         .lab
-        .agent("nuc02", options("192.168.56.101:6443"))
+        .start_agent("nuc02", options("192.168.56.101:6443"))
         .unwrap();
     let stored = agent.state_dir().join("api-servers.json");
-    wait("the addresses are stored", || stored.exists());
+    wait_until("the addresses are stored", || stored.exists());
 
-    // As after a reboot, nothing serves the cluster IP.
+    // Simulate a reboot, after which nothing serves the API server's cluster IP.
     agent.detach().unwrap();
     agent.restart_with(options("10.96.0.1:443")).unwrap();
-    let log = agent.log();
+    let log = agent.read_log();
     assert!(log.contains("API server at 192.168.56.101:6443"), "{log}");
 
-    // The certificate does not name this address.
+    // The API server's certificate is not valid for this address.
     agent.detach().unwrap();
-    let refusal = agent.restart_with(options("10.96.0.2:443")).unwrap_err();
-    assert!(refusal.to_string().contains("listed"), "{refusal}");
+    let error = agent.restart_with(options("10.96.0.2:443")).unwrap_err();
+    assert!(error.to_string().contains("listed"), "{error}");
 }

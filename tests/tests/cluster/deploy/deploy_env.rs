@@ -1,82 +1,90 @@
-//! A desk at which somebody applies what is in `deploy/`.
+//! A test environment for applying the manifests and the Helm chart in `deploy/`.
 
 use std::collections::BTreeMap;
 
 use naru_lab::{ControlPlane, Error, IpFamilies, Lab, NetNs, Topology};
 use serde_json::Value;
 
-use super::deployed;
-use crate::harness::control_plane;
+use super::deploy_path;
+use crate::harness::control_plane_dir;
 
-/// Where Naru's objects are.
+/// The namespace of Naru's objects.
 pub(super) const NAMESPACE: &str = "naru-system";
-/// How many seconds a command may take: Helm and kubectl would wait for minutes.
-const LONGEST: &str = "100";
-/// Labels and annotations that only Helm gives.
-const BY_HELM: [&str; 3] = ["app.kubernetes.io/", "helm.sh/", "meta.helm.sh/"];
+/// The timeout of a command, in seconds. Without it, Helm and kubectl can block for minutes.
+const COMMAND_TIMEOUT_SECS: &str = "100";
+/// The prefixes of labels and annotations that only the Helm chart sets.
+const HELM_METADATA_PREFIXES: [&str; 3] = ["app.kubernetes.io/", "helm.sh/", "meta.helm.sh/"];
 
-/// A control plane without nodes, and Helm beside it.
-pub(super) struct Desk {
-    pub(super) plane: ControlPlane,
+/// A Kubernetes control plane without worker nodes, with helpers that run Helm and kubectl against
+/// it.
+pub(super) struct DeployEnv {
+    pub(super) control_plane: ControlPlane,
     pub(super) lab: Lab,
 }
 
-impl Desk {
+impl DeployEnv {
     pub(super) fn new() -> Self {
-        let lab = Lab::build(Topology::nuc_without_pods()).unwrap();
-        let first = lab.topology().nodes[0].clone();
+        let lab = Lab::build(Topology::three_nodes_no_pods()).unwrap();
+        let first_node = lab.topology().nodes[0].clone();
         let dir = lab.dir().join("controlplane");
-        let node = lab.node(&first.name).clone();
+        let node = lab.netns(&first_node.name).clone();
         let plane = ControlPlane::start(
-            &control_plane(),
+            &control_plane_dir(),
             node,
-            first.address,
+            first_node.address,
             IpFamilies::Ipv4,
             &dir,
         )
         .unwrap();
-        Self { plane, lab }
+        Self {
+            control_plane: plane,
+            lab,
+        }
     }
 
-    pub(super) fn node(&self) -> &NetNs {
-        self.lab.node(&self.lab.topology().nodes[0].name)
+    pub(super) fn control_plane_netns(&self) -> &NetNs {
+        self.lab.netns(&self.lab.topology().nodes[0].name)
     }
 
-    pub(super) fn run(&self, words: &[&str], input: &str) -> Result<String, Error> {
-        let program = control_plane().join(words[0]).display().to_string();
-        let config = self.plane.kubeconfig().display().to_string();
-        let mut all = vec![LONGEST, &program, "--kubeconfig", &config];
-        all.extend(&words[1..]);
-        self.node().feed("timeout", &all, input)
+    /// Runs the Kubernetes client named by `args[0]` against the control plane, with `input` on
+    /// stdin.
+    pub(super) fn run_client(&self, args: &[&str], input: &str) -> Result<String, Error> {
+        let program = control_plane_dir().join(args[0]).display().to_string();
+        let config = self.control_plane.kubeconfig_path().display().to_string();
+        let mut argv = vec![COMMAND_TIMEOUT_SECS, &program, "--kubeconfig", &config];
+        argv.extend(&args[1..]);
+        self.control_plane_netns()
+            .run_with_stdin("timeout", &argv, input)
     }
 
-    /// `helm VERB … CHART -n naru-system`, with these values.
-    pub(super) fn helm(&self, words: &[&str], values: &str) -> Result<String, Error> {
-        let chart = deployed("helm/naru");
-        let mut all = vec!["helm"];
-        all.extend(words);
-        all.extend([&chart, "--namespace", NAMESPACE, "--values", "-"]);
-        self.run(&all, values)
+    /// Runs `helm ARGS… CHART --namespace naru-system` with the given Helm values.
+    pub(super) fn run_helm(&self, args: &[&str], values: &str) -> Result<String, Error> {
+        let chart = deploy_path("helm/naru");
+        let mut argv = vec!["helm"];
+        argv.extend(args);
+        argv.extend([&chart, "--namespace", NAMESPACE, "--values", "-"]);
+        self.run_client(&argv, values)
     }
 
-    pub(super) fn template(&self, values: &str) -> String {
-        self.helm(&["template", "naru"], values).unwrap()
+    pub(super) fn render_chart(&self, values: &str) -> String {
+        self.run_helm(&["template", "naru"], values).unwrap()
     }
 
-    pub(super) fn kustomize(&self) -> String {
-        self.run(&["kubectl", "kustomize", &deployed("")], "")
+    pub(super) fn render_kustomization(&self) -> String {
+        self.run_client(&["kubectl", "kustomize", &deploy_path("")], "")
             .unwrap()
     }
 
-    /// What the API server says to all of it.
-    pub(super) fn dry_run(&self, yaml: &str) -> Result<String, Error> {
-        let words = ["kubectl", "apply", "--dry-run=server", "-f", "-"];
-        self.run(&words, yaml)
+    /// Validates manifests with a server-side dry run of `kubectl apply`.
+    pub(super) fn apply_dry_run(&self, yaml: &str) -> Result<String, Error> {
+        let args = ["kubectl", "apply", "--dry-run=server", "-f", "-"];
+        self.run_client(&args, yaml)
     }
 
-    /// Objects as `kubectl` reads them, by kind and name, without what Helm adds.
-    pub(super) fn objects(&self, yaml: &str) -> BTreeMap<String, Value> {
-        let words = [
+    /// Parses manifests with `kubectl`. Returns the objects keyed by `KIND NAME`, without Helm's
+    /// labels and annotations.
+    pub(super) fn parse_objects(&self, yaml: &str) -> BTreeMap<String, Value> {
+        let args = [
             "kubectl",
             "create",
             "--dry-run=client",
@@ -84,45 +92,49 @@ impl Desk {
             "-f",
             "-",
         ];
-        let json = self.run(&words, yaml).unwrap();
+        let json = self.run_client(&args, yaml).unwrap();
         let objects = serde_json::Deserializer::from_str(&json).into_iter::<Value>();
-        let named = objects.map(|it| {
-            let mut it = it.unwrap();
+        let named = objects.map(|parsed| {
+            let mut object = parsed.unwrap();
             for field in ["labels", "annotations"] {
-                without_helm(&mut it["metadata"], field);
+                strip_helm_metadata(&mut object["metadata"], field);
             }
-            let text = |of: &Value| of.as_str().unwrap_or_default().to_owned();
-            let name = text(&it["metadata"]["name"]);
-            (format!("{} {name}", text(&it["kind"])), it)
+            let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+            let name = text(&object["metadata"]["name"]);
+            (format!("{} {name}", text(&object["kind"])), object)
         });
         named.collect()
     }
 
-    pub(super) fn field(&self, object: &str, path: &str) -> String {
+    pub(super) fn get_field(&self, object: &str, path: &str) -> String {
         let path = format!("-o=jsonpath={{{path}}}");
-        let mut words = vec!["kubectl", "get", "--ignore-not-found", "-n", NAMESPACE];
-        words.extend(object.split(' '));
-        words.push(&path);
-        self.run(&words, "").unwrap()
+        let mut args = vec!["kubectl", "get", "--ignore-not-found", "-n", NAMESPACE];
+        args.extend(object.split(' '));
+        args.push(&path);
+        self.run_client(&args, "").unwrap()
     }
 
-    pub(super) fn key(&self) -> String {
-        self.field("secret naru-gossip", ".data.key")
+    pub(super) fn gossip_key(&self) -> String {
+        self.get_field("secret naru-gossip", ".data.key")
     }
 
     pub(super) fn apply(&self, yaml: &str) {
-        self.plane.apply(yaml).unwrap();
+        self.control_plane.apply_yaml(yaml).unwrap();
     }
 }
 
-fn without_helm(metadata: &mut Value, field: &str) {
-    let Some(all) = metadata[field].as_object_mut() else {
-        // Indexing has made one.
+fn strip_helm_metadata(metadata: &mut Value, field: &str) {
+    let Some(entries) = metadata[field].as_object_mut() else {
+        // Indexing a missing field has inserted a null value. Remove it.
         metadata.as_object_mut().unwrap().remove(field);
         return;
     };
-    all.retain(|name, _| !BY_HELM.iter().any(|it| name.starts_with(it)));
-    if all.is_empty() {
+    entries.retain(|name, _| {
+        !HELM_METADATA_PREFIXES
+            .iter()
+            .any(|prefix| name.starts_with(prefix))
+    });
+    if entries.is_empty() {
         metadata.as_object_mut().unwrap().remove(field);
     }
 }

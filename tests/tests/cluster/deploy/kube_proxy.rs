@@ -1,89 +1,105 @@
-//! `--replace-kube-proxy=auto` while a real kube-proxy restarts, is removed and returns.
+//! Tests `--replace-kube-proxy=auto` while a real kube-proxy is restarted, removed and reinstalled.
 
 use std::{thread::sleep, time::Duration};
 
-use naru_lab::{Kube, KubeOptions, KubeProxy, PodNetwork};
+use naru_lab::{KubeCluster, KubeOptions, KubeProxyMode, PodNetwork};
 use serde_json::Value;
 
-use super::two_nodes;
-use crate::harness::{expose, field, kubectl, rolled_out, start, wait};
+use super::two_node_options;
+use crate::harness::{
+    deploy_and_expose, get_field, kubectl, start_cluster, wait_for_rollout, wait_until,
+};
 
-/// The node that is observed. The control plane runs on the other one.
+/// The node under test. The control plane runs on the other node.
 const NODE: &str = "nuc02";
-const ADDRESS: &str = "192.168.56.102";
+const NODE_ADDRESS: &str = "192.168.56.102";
 const DAEMON_SET: &str = "-n kube-system daemonset kube-proxy";
-/// Longer than an absent kube-proxy is waited for.
-const BEYOND_GRACE: Duration = Duration::from_secs(35);
+/// A time longer than the grace period for which the agent waits for a missing kube-proxy.
+const LONGER_THAN_GRACE_PERIOD: Duration = Duration::from_secs(35);
 
-fn service_proxy(kube: &Kube) -> Value {
-    let status = kube.agent(NODE).unwrap().json(&["status"]);
+fn service_proxy_status(kube: &KubeCluster) -> Value {
+    let status = kube.agent(NODE).unwrap().run_cli_json(&["status"]);
     status.unwrap_or_default()["service_proxy"].clone()
 }
 
-fn wait_served_by(kube: &Kube, holder: &str) {
-    let what = format!("{holder} serves cluster IPs and node ports");
-    wait(&what, || service_proxy(kube)["served_by"] == holder);
+fn wait_served_by(kube: &KubeCluster, proxy: &str) {
+    let description = format!("{proxy} serves cluster IPs and node ports");
+    wait_until(&description, || {
+        service_proxy_status(kube)["served_by"] == proxy
+    });
 }
 
-fn has_node_ports(kube: &Kube) -> bool {
-    let services = kube.agent(NODE).unwrap().json(&["services"]).unwrap();
+fn has_node_ports(kube: &KubeCluster) -> bool {
+    let services = kube
+        .agent(NODE)
+        .unwrap()
+        .run_cli_json(&["services"])
+        .unwrap();
     let mut services = services.as_array().unwrap().iter();
     services.any(|service| service["node_port"].is_number())
 }
 
-/// Requests a port of the node from a client on the LAN. Any HTTP status counts as an answer.
-fn answers(kube: &Kube, port: &str) -> bool {
-    let client = kube.lab().node(&kube.lab().topology().clients[0].name);
-    let curl = format!("curl -s -m 2 http://{ADDRESS}:{port}/healthz");
-    client.sh(&curl).is_ok()
+/// Returns whether a port of the node answers an HTTP request from a LAN client, with any status.
+fn is_port_reachable(kube: &KubeCluster, port: &str) -> bool {
+    let client = kube.lab().netns(&kube.lab().topology().clients[0].name);
+    let curl = format!("curl -s -m 2 http://{NODE_ADDRESS}:{port}/healthz");
+    client.run_shell(&curl).is_ok()
 }
 
-/// Waits until a Service answers at its cluster IP and its node port, and the health ports do.
-fn wait_reachable(kube: &Kube, name: &str, health_ports: &[&str]) {
+/// Waits until a Service answers at its cluster IP and its node port, and until all `health_ports`
+/// answer.
+fn wait_reachable(kube: &KubeCluster, name: &str, health_ports: &[&str]) {
     let service = format!("service {name}");
-    let curl = format!("curl -sf -m 2 {}", field(kube, &service, ".spec.clusterIP"));
-    wait("the cluster IP answers", || kube.shell(NODE, &curl).is_ok());
-    let node_port = field(kube, &service, ".spec.ports[0].nodePort");
+    let curl = format!(
+        "curl -sf -m 2 {}",
+        get_field(kube, &service, ".spec.clusterIP")
+    );
+    wait_until("the cluster IP answers", || {
+        kube.run_on_node(NODE, &curl).is_ok()
+    });
+    let node_port = get_field(kube, &service, ".spec.ports[0].nodePort");
     for port in health_ports.iter().chain([&node_port.as_str()]) {
-        wait(&format!("port {port} answers"), || answers(kube, port));
+        wait_until(&format!("port {port} answers"), || {
+            is_port_reachable(kube, port)
+        });
     }
 }
 
-fn is_bound_by_kube_proxy(kube: &Kube, port: &str) -> bool {
+fn is_bound_by_kube_proxy(kube: &KubeCluster, port: &str) -> bool {
     let listeners = kube
         .lab()
-        .node(NODE)
-        .sh(&format!("ss -Hltnp sport = :{port}"));
+        .netns(NODE)
+        .run_shell(&format!("ss -Hltnp sport = :{port}"));
     listeners.unwrap().contains("kube-proxy")
 }
 
-fn reboot(kube: &Kube) {
-    kube.off(NODE).unwrap();
-    kube.on(NODE).unwrap();
+fn reboot_node(kube: &KubeCluster) {
+    kube.power_off(NODE).unwrap();
+    kube.power_on(NODE).unwrap();
 }
 
 #[test]
-fn naru_takes_over_from_a_removed_kube_proxy_and_gives_back() {
-    let kube = &start(KubeOptions {
+fn naru_replaces_a_removed_kube_proxy_and_yields_when_it_is_reinstalled() {
+    let kube = &start_cluster(KubeOptions {
         pod_network: PodNetwork::Flannel,
-        kube_proxy: KubeProxy::Iptables,
-        ..two_nodes()
+        kube_proxy: KubeProxyMode::Iptables,
+        ..two_node_options()
     });
-    expose(kube, "web", "--image=nginx", "--port=80");
-    rolled_out(kube, "web");
+    deploy_and_expose(kube, "web", "--image=nginx", "--port=80");
+    wait_for_rollout(kube, "web");
     let local = r#"--overrides={"spec":{"externalTrafficPolicy":"Local"}}"#;
     let expose_web = "expose deployment web --port=80";
     kubectl(
         kube,
         &format!("{expose_web} --name=local --type=LoadBalancer {local}"),
     );
-    let health_port = field(kube, "service local", ".spec.healthCheckNodePort");
+    let health_port = get_field(kube, "service local", ".spec.healthCheckNodePort");
     let health_ports = ["10256", health_port.as_str()];
     wait_served_by(kube, "kube-proxy");
     wait_reachable(kube, "web", &health_ports);
     assert!(!has_node_ports(kube));
 
-    // An upgrade that hangs: kube-proxy's new Pod exists, but its program does not start.
+    // Simulate a stuck upgrade: kube-proxy's new Pod exists, but its process does not start.
     let command =
         r#"[{"op":"add","path":"/spec/template/spec/containers/0/command","value":["/none"]}]"#;
     kubectl(
@@ -96,48 +112,50 @@ fn naru_takes_over_from_a_removed_kube_proxy_and_gives_back() {
             "delete pods -n kube-system --field-selector=spec.nodeName={NODE} -l k8s-app=kube-proxy"
         ),
     );
-    sleep(BEYOND_GRACE);
-    let waiting = service_proxy(kube);
+    sleep(LONGER_THAN_GRACE_PERIOD);
+    let waiting = service_proxy_status(kube);
     assert_eq!(waiting["served_by"], "kube-proxy");
     assert!(
         waiting.to_string().contains("Pod kube-system/kube-proxy-"),
         "{waiting}"
     );
 
-    // kube-proxy's rules stay, and do not know the new Service.
+    // kube-proxy's stale rules remain, and do not cover the new Service.
     kube.stop_kube_proxy().unwrap();
     kubectl(kube, &format!("{expose_web} --name=later --type=NodePort"));
     wait_served_by(kube, "naru");
     wait_reachable(kube, "later", &health_ports);
 
     // flanneld needs the agent, which needs the API server without its cluster IP.
-    reboot(kube);
-    assert_eq!(service_proxy(kube)["served_by"], "naru");
+    reboot_node(kube);
+    assert_eq!(service_proxy_status(kube)["served_by"], "naru");
     wait_reachable(kube, "later", &health_ports);
 
-    kube.set_kube_proxy(KubeProxy::Nftables).unwrap();
+    kube.set_kube_proxy(KubeProxyMode::Nftables).unwrap();
     wait_served_by(kube, "kube-proxy");
-    wait("the node ports are returned", || !has_node_ports(kube));
+    wait_until("Naru stops serving node ports", || !has_node_ports(kube));
     for port in health_ports {
         assert!(is_bound_by_kube_proxy(kube, port), "{port}");
     }
     wait_reachable(kube, "later", &health_ports);
 
-    reboot(kube);
-    assert_eq!(service_proxy(kube)["served_by"], "kube-proxy");
+    reboot_node(kube);
+    assert_eq!(service_proxy_status(kube)["served_by"], "kube-proxy");
     wait_reachable(kube, "later", &health_ports);
 
-    // kube-proxy is removed while the node is off. `on` returns once flanneld works.
-    kube.off(NODE).unwrap();
+    // Remove kube-proxy while the node is powered off. Powering on returns once flanneld works.
+    kube.power_off(NODE).unwrap();
     kubectl(kube, &format!("delete {DAEMON_SET}"));
-    kube.on(NODE).unwrap();
+    kube.power_on(NODE).unwrap();
     wait_served_by(kube, "naru");
     wait_reachable(kube, "later", &health_ports);
 
     // Calico creates this interface in eBPF mode.
-    let node = kube.lab().node(NODE);
-    node.ip("link add bpfin.cali type veth peer name bpfout.cali\n")
+    let node = kube.lab().netns(NODE);
+    node.run_ip_batch("link add bpfin.cali type veth peer name bpfout.cali\n")
         .unwrap();
     wait_served_by(kube, "calico");
-    wait("port 10256 is released", || !answers(kube, "10256"));
+    wait_until("port 10256 is released", || {
+        !is_port_reachable(kube, "10256")
+    });
 }

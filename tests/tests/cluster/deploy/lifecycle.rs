@@ -1,38 +1,39 @@
-//! Installing and removing Naru on nodes with a kubelet.
+//! Tests installing, restarting and uninstalling Naru on nodes with a kubelet.
 
 use std::{fs, os::unix::fs::MetadataExt, path::PathBuf};
 
-use naru_lab::Kube;
+use naru_lab::KubeCluster;
 
-use super::{deployed, two_nodes};
-use crate::harness::{control_plane, field, kubectl, start, wait};
+use super::{deploy_path, two_node_options};
+use crate::harness::{control_plane_dir, get_field, kubectl, start_cluster, wait_until};
 
 const NODES: [&str; 2] = ["nuc01", "nuc02"];
 const AGENTS: &str = "-n naru-system daemonset/naru-agent";
 const POOL: &str = "-n naru-system ipaddresspool nginx-ip-range";
-const KEY: &str = "-n naru-system secret naru-gossip";
+const GOSSIP_SECRET: &str = "-n naru-system secret naru-gossip";
 
-fn pin_dir(kube: &Kube, node: &str) -> PathBuf {
-    kube.agent(node).unwrap().environment()["NARU_PIN_DIR"].clone()
+fn pin_dir(kube: &KubeCluster, node: &str) -> PathBuf {
+    kube.agent(node).unwrap().cli_environment()["NARU_PIN_DIR"].clone()
 }
 
-/// Returns the inodes of the nodes' pin directories. A detach removes the directory, and the BPF
-/// file system does not reuse the number.
-fn pins(kube: &Kube) -> [Option<u64>; 2] {
+/// Returns the inode of each node's pin directory. A detach removes the directory and bpffs does
+/// not reuse inode numbers, so an unchanged inode proves that no detach happened.
+fn pin_dir_inodes(kube: &KubeCluster) -> [Option<u64>; 2] {
     NODES.map(|node| fs::metadata(pin_dir(kube, node)).ok().map(|dir| dir.ino()))
 }
 
-fn pids(kube: &Kube) -> [Option<u32>; 2] {
+fn agent_pids(kube: &KubeCluster) -> [Option<u32>; 2] {
     NODES.map(|node| kube.agent(node).unwrap().pid())
 }
 
-/// Waits until every node has an agent that is none of `former`, and that knows the other node.
-fn wait_for_new_agents(kube: &Kube, former: [Option<u32>; 2]) {
-    wait("new agents see each other", || {
-        let replaced = pids(kube).iter().all(|pid| !former.contains(pid));
+/// Waits until every node runs an agent whose PID is not in `old_pids` and that sees both nodes as
+/// gossip members.
+fn wait_for_new_agents(kube: &KubeCluster, old_pids: [Option<u32>; 2]) {
+    wait_until("new agents see each other", || {
+        let replaced = agent_pids(kube).iter().all(|pid| !old_pids.contains(pid));
         replaced
             && NODES.iter().all(|node| {
-                let status = kube.agent(node).unwrap().json(&["status"]);
+                let status = kube.agent(node).unwrap().run_cli_json(&["status"]);
                 status.is_ok_and(|status| {
                     let members = status["gossip"]["members"].to_string();
                     NODES.iter().all(|name| members.contains(name))
@@ -41,120 +42,131 @@ fn wait_for_new_agents(kube: &Kube, former: [Option<u32>; 2]) {
     });
 }
 
-fn helm(kube: &Kube, words: &[&str]) {
-    let program = control_plane().join("helm").display().to_string();
-    let config = format!("--kubeconfig={}", kube.plane().kubeconfig().display());
-    let args = [words, &["--namespace=naru-system", &config]].concat();
-    kube.lab().node(NODES[0]).run(&program, &args).unwrap();
+fn run_helm(kube: &KubeCluster, helm_args: &[&str]) {
+    let program = control_plane_dir().join("helm").display().to_string();
+    let config = format!(
+        "--kubeconfig={}",
+        kube.control_plane().kubeconfig_path().display()
+    );
+    let args = [helm_args, &["--namespace=naru-system", &config]].concat();
+    kube.lab().netns(NODES[0]).run(&program, &args).unwrap();
 }
 
 #[test]
-fn only_a_removal_detaches_the_programs_and_it_keeps_the_pools() {
-    let kube = &start(two_nodes());
-    // The lab's overlay of deploy/.
+fn restarts_keep_programs_attached_and_uninstall_detaches_them_but_keeps_pools() {
+    let kube = &start_cluster(two_node_options());
+    // The lab's Kustomize overlay of `deploy/`.
     let overlay = kube.lab().dir().join("naru").display().to_string();
     wait_for_new_agents(kube, [None; 2]);
-    let (attached, key) = (pins(kube), field(kube, KEY, ".data.key"));
+    let (attached, key) = (
+        pin_dir_inodes(kube),
+        get_field(kube, GOSSIP_SECRET, ".data.key"),
+    );
     assert!(attached.iter().all(Option::is_some));
     assert_eq!(key.len(), 60, "{key}");
     assert_agents_cannot_use_other_secrets(kube);
 
     install_foreign_crd(kube);
-    let foreign = || field(kube, "crd communities.metallb.io", ".spec.versions");
-    let versions = foreign();
+    let foreign_crd_versions = || get_field(kube, "crd communities.metallb.io", ".spec.versions");
+    let versions = foreign_crd_versions();
     kubectl(kube, &format!("apply -k {overlay}"));
     kubectl(
         kube,
         "delete crd bfdprofiles.metallb.io servicel2statuses.metallb.io",
     );
     kubectl(kube, "delete pods -n naru-system -l app=naru-controller");
-    // The controller looks at communities between these two.
-    wait("the controller installs missing definitions", || {
+    // The controller checks the `communities` CRD between these two, so it has seen the foreign CRD
+    // once both exist.
+    wait_until("the controller installs missing definitions", || {
         kube.kubectl("get bfdprofiles,servicel2statuses").is_ok()
     });
-    assert_eq!(foreign(), versions);
+    assert_eq!(foreign_crd_versions(), versions);
 
     for restart in [
         format!("rollout restart {AGENTS}"),
-        // This also invalidates the pods' tokens, as the removal of the service account does.
+        // This also invalidates the pods' tokens, as deleting the service account does.
         "delete pods -n naru-system -l app=naru-agent --force --grace-period=0".to_owned(),
     ] {
-        let former = pids(kube);
+        let old_pids = agent_pids(kube);
         kubectl(kube, &restart);
-        wait_for_new_agents(kube, former);
-        assert_eq!(pins(kube), attached, "{restart}");
+        wait_for_new_agents(kube, old_pids);
+        assert_eq!(pin_dir_inodes(kube), attached, "{restart}");
     }
     kubectl(kube, "delete rolebinding -n naru-system naru-agent");
     kube.agent(NODES[1]).unwrap().restart().unwrap();
-    assert_eq!(pins(kube), attached, "without rights");
+    assert_eq!(pin_dir_inodes(kube), attached, "without RBAC permissions");
     kubectl(kube, &format!("apply -k {overlay}"));
-    kube.plane().stop_server();
+    kube.control_plane().stop_api_server();
     kube.agent(NODES[0]).unwrap().restart().unwrap();
-    assert_eq!(pins(kube), attached, "without an API server");
-    kube.plane().start_server().unwrap();
-    assert_eq!(field(kube, KEY, ".data.key"), key);
+    assert_eq!(pin_dir_inodes(kube), attached, "without an API server");
+    kube.control_plane().start_api_server().unwrap();
+    assert_eq!(get_field(kube, GOSSIP_SECRET, ".data.key"), key);
 
-    let former = pids(kube);
+    let old_pids = agent_pids(kube);
     kubectl(kube, &format!("rollout restart {AGENTS}"));
-    wait_for_new_agents(kube, former);
-    let refusal = kube.kubectl(&format!("delete -k {overlay}")).unwrap_err();
-    assert!(refusal.to_string().contains("holds address"), "{refusal}");
-    assert_removed(kube);
+    wait_for_new_agents(kube, old_pids);
+    let error = kube.kubectl(&format!("delete -k {overlay}")).unwrap_err();
+    assert!(error.to_string().contains("holds address"), "{error}");
+    assert_uninstalled_with_pools_kept(kube);
 
-    // The lab's nodes share one cgroup root, so the chart gets the node's own part of it.
+    // The lab's nodes share one cgroup root, so patch the DaemonSet to mount only the node's own
+    // subtree.
     let cgroup = "/spec/template/spec/volumes/1/hostPath/path";
     let patch = format!(r#"[{{"op":"replace","path":"{cgroup}","value":"/run/cgroup"}}]"#);
     let unscheduled = "--set=agent.nodeSelector.example=none";
-    helm(
+    run_helm(
         kube,
-        &["install", "naru", &deployed("helm/naru"), unscheduled],
+        &["install", "naru", &deploy_path("helm/naru"), unscheduled],
     );
     kubectl(kube, &format!("patch {AGENTS} --type=json -p {patch}"));
     kubectl(kube, "label nodes --all example=none");
     wait_for_new_agents(kube, [None; 2]);
-    helm(kube, &["uninstall", "naru"]);
-    assert_removed(kube);
+    run_helm(kube, &["uninstall", "naru"]);
+    assert_uninstalled_with_pools_kept(kube);
 }
 
 #[test]
 fn deleting_a_namespace_without_pools_detaches_the_programs() {
-    let kube = &Kube::start(two_nodes()).unwrap();
-    wait("the namespace is deleted", || {
-        // The policy refuses until the API server has noticed the pools' definition.
+    let kube = &KubeCluster::start(two_node_options()).unwrap();
+    wait_until("the namespace is deleted", || {
+        // The admission policy denies the deletion until the API server has discovered the pool
+        // CRD.
         kube.kubectl("delete namespace naru-system --wait=false")
             .is_ok()
     });
-    wait("the programs are gone", || pins(kube) == [None; 2]);
+    wait_until("the programs are gone", || {
+        pin_dir_inodes(kube) == [None; 2]
+    });
 }
 
-fn assert_removed(kube: &Kube) {
-    wait("the agents have ended", || pids(kube) == [None; 2]);
-    assert_eq!(pins(kube), [None; 2]);
+fn assert_uninstalled_with_pools_kept(kube: &KubeCluster) {
+    wait_until("the agents have exited", || agent_pids(kube) == [None; 2]);
+    assert_eq!(pin_dir_inodes(kube), [None; 2]);
     for node in NODES {
-        let link = kube.lab().node(node).sh("ip link show").unwrap();
+        let link = kube.lab().netns(node).run_shell("ip link show").unwrap();
         assert!(!link.contains("xdp"), "{link}");
     }
-    assert!(field(kube, POOL, ".spec.addresses").contains("56.11"));
-    let phase = field(kube, "namespace naru-system", ".status.phase");
+    assert!(get_field(kube, POOL, ".spec.addresses").contains("56.11"));
+    let phase = get_field(kube, "namespace naru-system", ".status.phase");
     assert_eq!(phase, "Active");
 }
 
-fn assert_agents_cannot_use_other_secrets(kube: &Kube) {
+fn assert_agents_cannot_use_other_secrets(kube: &KubeCluster) {
     let agent = "-n naru-system --as=system:serviceaccount:naru-system:naru-agent";
-    let may = |action: &str| {
+    let is_allowed = |action: &str| {
         kube.kubectl(&format!("auth can-i {action} {agent}"))
             .is_ok()
     };
-    assert!(may("update secret/naru-gossip"));
+    assert!(is_allowed("update secret/naru-gossip"));
     for action in ["create secrets", "list secrets", "get secret/other"] {
-        assert!(!may(action), "{action}");
+        assert!(!is_allowed(action), "{action}");
     }
 }
 
-/// Replaces a definition with one that has the marks of MetalLB's.
-fn install_foreign_crd(kube: &Kube) {
+/// Replaces the `communities` CRD with one that is annotated like MetalLB's own.
+fn install_foreign_crd(kube: &KubeCluster) {
     kubectl(kube, "delete crd communities.metallb.io");
-    kube.apply(
+    kube.apply_yaml(
         "apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:

@@ -1,36 +1,41 @@
-//! Metrics as Debian's Prometheus reads them, with the rules and the dashboard of `deploy/`.
+//! Tests Naru's metrics with Debian's Prometheus, and with the rules and the Grafana dashboard in
+//! `deploy/`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
 };
 
-use naru_lab::{Kube, KubeOptions};
+use naru_lab::{KubeCluster, KubeOptions};
 use serde_json::{Value, json};
 
-use super::deployed;
-use crate::harness::{expose, field, kubectl, options, scale, start, wait, wait_answering};
+use super::deploy_path;
+use crate::harness::{
+    default_options, deploy_and_expose, get_field, kubectl, scale_deployment, start_cluster,
+    wait_for_responding_pods, wait_until,
+};
 
-const PORT: u16 = 7948;
-const PROMETHEUS: &str = "127.0.0.1:9090";
-/// Where Prometheus is.
-const NODE: &str = "nuc01";
+const METRICS_PORT: u16 = 7948;
+const PROMETHEUS_ADDRESS: &str = "127.0.0.1:9090";
+/// The node on which Prometheus runs.
+const PROMETHEUS_NODE: &str = "nuc01";
 
-/// What may have nothing to show where all is well.
-const QUIET: [&str; 4] = [
+/// The titles of the dashboard panels that may be empty in a healthy cluster.
+const PANELS_ALLOWED_EMPTY: [&str; 4] = [
     "Dropped, by verdict",
     "Refused, by verdict",
     "Backends that take no new flows",
     "Notes and warnings",
 ];
-/// What `promtool` says to names that MetalLB has chosen for what can go down again.
-const COMPLAINTS: [&str; 3] = [
+/// The expected `promtool` warnings: Naru keeps MetalLB's metric names, and some of its gauges end
+/// in `_total`.
+const EXPECTED_LINT_WARNINGS: [&str; 3] = [
     r#"metallb_allocator_addresses_in_use_total non-counter metrics should not have "_total" suffix"#,
     r#"metallb_allocator_addresses_total non-counter metrics should not have "_total" suffix"#,
     r#"metallb_bgp_announced_prefixes_total non-counter metrics should not have "_total" suffix"#,
 ];
 
-const ABSENT_ROUTER: &str = "\
+const UNREACHABLE_BGP_PEER: &str = "\
 apiVersion: metallb.io/v1beta2
 kind: BGPPeer
 metadata: {name: absent, namespace: metallb-system}
@@ -43,30 +48,32 @@ spec: {}
 ";
 
 #[test]
-fn prometheus_has_what_rules_and_dashboard_ask_for() {
-    let words = |line: &str| line.split(' ').map(str::to_owned).collect();
-    let kube = start(KubeOptions {
-        args: words(&format!("--metrics 0.0.0.0:{PORT}")),
-        controller_args: words(&format!("--metrics 0.0.0.0:{PORT}")),
-        ..options()
+fn exported_metrics_cover_all_prometheus_rules_and_dashboard_panels() {
+    let split_args = |line: &str| line.split(' ').map(str::to_owned).collect();
+    let kube = start_cluster(KubeOptions {
+        agent_args: split_args(&format!("--metrics 0.0.0.0:{METRICS_PORT}")),
+        controller_args: split_args(&format!("--metrics 0.0.0.0:{METRICS_PORT}")),
+        ..default_options()
     });
-    let node = kube.lab().node(NODE);
-    let rules = deployed("prometheus/rules.yaml");
-    let tests = deployed("prometheus/tests.yaml");
+    let node = kube.lab().netns(PROMETHEUS_NODE);
+    let rules = deploy_path("prometheus/rules.yaml");
+    let tests = deploy_path("prometheus/tests.yaml");
     let check = format!("promtool check rules {rules}; promtool test rules {tests}");
-    node.sh(&check).unwrap();
-    let dashboard = Dashboard::read();
-    dashboard.check_by_promtool(&kube);
+    node.run_shell(&check).unwrap();
+    let dashboard = DashboardQueries::load();
+    dashboard.validate_with_promtool(&kube);
 
-    let addresses = "pods -n naru-system";
-    wait("all have addresses", || {
-        field(&kube, addresses, ".items[*].status.podIP")
+    let naru_pods = "pods -n naru-system";
+    wait_until("all Naru pods have IP addresses", || {
+        get_field(&kube, naru_pods, ".items[*].status.podIP")
             .split(' ')
             .count()
             == 4
     });
-    let addresses = field(&kube, addresses, ".items[*].status.podIP");
-    let targets = addresses.split(' ').map(|it| format!("{it}:{PORT}"));
+    let addresses = get_field(&kube, naru_pods, ".items[*].status.podIP");
+    let targets = addresses
+        .split(' ')
+        .map(|ip| format!("{ip}:{METRICS_PORT}"));
     let targets: Vec<String> = targets.collect();
     let config = json!({
         "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
@@ -78,42 +85,43 @@ fn prometheus_has_what_rules_and_dashboard_ask_for() {
     let args = [
         format!("--config.file={}/prometheus.yaml", dir.display()),
         format!("--storage.tsdb.path={}/prometheus", dir.display()),
-        format!("--web.listen-address={PROMETHEUS}"),
+        format!("--web.listen-address={PROMETHEUS_ADDRESS}"),
     ];
     let log = dir.join("prometheus.log");
-    let _prometheus = node.start("prometheus", &args, &log).unwrap();
+    let _prometheus = node.spawn_process("prometheus", &args, &log).unwrap();
 
     let create = "--image=nginx --replicas=3 --port=80";
-    let ip = expose(&kube, "web", create, "--port=80");
+    let ip = deploy_and_expose(&kube, "web", create, "--port=80");
     let url = format!("http://{ip}/");
-    wait_answering(&kube, &url, 3);
-    let up = || ask(&kube, "up == 1").unwrap_or_default();
-    wait("all are scraped", || up().len() == targets.len());
+    wait_for_responding_pods(&kube, &url, 3);
+    let up = || query_prometheus(&kube, "up == 1").unwrap_or_default();
+    wait_until("all targets are scraped", || up().len() == targets.len());
     let rate = r#"naru:service_flows:rate1m{service="default/web:80"} > 0"#;
-    wait("new flows are seen", || {
-        let _ = kube.lab().client().many(&url, 20);
-        ask(&kube, rate).is_some_and(|it| !it.is_empty())
+    wait_until("new flows are seen", || {
+        let _ = kube.lab().client().get_many(&url, 20);
+        query_prometheus(&kube, rate).is_some_and(|series| !series.is_empty())
     });
 
-    // No alert, until there is a reason.
-    assert_eq!(alerts(&kube), BTreeSet::new());
+    // No alert is active until the test causes one.
+    assert_eq!(active_alerts(&kube), BTreeSet::new());
     kubectl(&kube, "create namespace metallb-system");
-    kube.apply(ABSENT_ROUTER).unwrap();
-    wait("the router is missed", || {
-        alerts(&kube).contains("NaruBgpSessionDown")
+    kube.apply_yaml(UNREACHABLE_BGP_PEER).unwrap();
+    wait_until("the BGP session alert is active", || {
+        active_alerts(&kube).contains("NaruBgpSessionDown")
     });
 
-    // The names are those that there are, and that Prometheus would have.
-    let mut offered: BTreeSet<String> = BTreeSet::new();
-    let mut complaints: BTreeSet<String> = BTreeSet::new();
+    // The metric names pass Prometheus' lint, and rules and panels refer only to metrics that
+    // exist.
+    let mut exported: BTreeSet<String> = BTreeSet::new();
+    let mut warnings: BTreeSet<String> = BTreeSet::new();
     for target in &targets {
         let curl = format!("curl -sS --max-time 5 http://{target}/metrics");
-        let page = node.sh(&curl).unwrap();
-        complaints.extend(complaints_about(&kube, &page));
-        offered.extend(sampled(&page));
+        let page = node.run_shell(&curl).unwrap();
+        warnings.extend(lint_metrics(&kube, &page));
+        exported.extend(sample_names(&page));
     }
-    assert_eq!(complaints, COMPLAINTS.map(str::to_owned).into());
-    let groups = api(&kube, "rules", &[]).unwrap();
+    assert_eq!(warnings, EXPECTED_LINT_WARNINGS.map(str::to_owned).into());
+    let groups = call_prometheus_api(&kube, "rules", &[]).unwrap();
     let mut recorded: BTreeMap<String, String> = BTreeMap::new();
     for rule in groups["groups"][0]["rules"].as_array().unwrap() {
         assert_eq!(rule["health"], "ok", "{rule}");
@@ -121,43 +129,49 @@ fn prometheus_has_what_rules_and_dashboard_ask_for() {
         recorded.insert(text("name"), text("query"));
     }
     assert!(recorded.len() > 7, "{recorded:?}");
-    let all = recorded.values().chain(dashboard.0.iter().map(|it| &it.1));
-    for expression in all {
-        let names = named(expression);
+    let expressions = recorded
+        .values()
+        .chain(dashboard.0.iter().map(|panel| &panel.1));
+    for expression in expressions {
+        let names = referenced_metrics(expression);
         assert!(!names.is_empty(), "{expression}");
         for name in names {
-            let is_known = offered.contains(name) || recorded.contains_key(name);
-            assert!(is_known, "nobody offers {name}: {expression}");
+            let is_known = exported.contains(name) || recorded.contains_key(name);
+            assert!(is_known, "no target exports {name}: {expression}");
         }
     }
 
-    // Each panel shows something.
+    // Every dashboard panel has data.
     for (title, expression) in &dashboard.0 {
-        let quiet = QUIET.contains(&title.as_str());
-        wait(&format!("there is something: {title}"), || {
-            let _ = kube.lab().client().many(&url, 5);
-            ask(&kube, expression).is_some_and(|it| quiet || !it.is_empty())
+        let may_be_empty = PANELS_ALLOWED_EMPTY.contains(&title.as_str());
+        wait_until(&format!("the panel has data: {title}"), || {
+            let _ = kube.lab().client().get_many(&url, 5);
+            query_prometheus(&kube, expression)
+                .is_some_and(|series| may_be_empty || !series.is_empty())
         });
     }
 
     kubectl(&kube, "delete bgppeer absent -n metallb-system");
-    scale(&kube, "web", 0);
+    scale_deployment(&kube, "web", 0);
     let scale = "scale deployment naru-controller -n naru-system --replicas=0";
     kubectl(&kube, scale);
     let expected = ["NaruNoController", "NaruServiceWithoutBackends"];
     let expected = BTreeSet::from(expected.map(str::to_owned));
-    wait("two alerts are near", || alerts(&kube) == expected);
+    wait_until("both alerts are pending or firing", || {
+        active_alerts(&kube) == expected
+    });
 }
 
-/// The expressions of the dashboard, each with the title of its panel, as Grafana would ask them.
-struct Dashboard(Vec<(String, String)>);
+/// The dashboard's queries as pairs of panel title and PromQL expression, with Grafana's variables
+/// substituted.
+struct DashboardQueries(Vec<(String, String)>);
 
-impl Dashboard {
-    fn read() -> Self {
-        let text = fs::read_to_string(deployed("grafana/naru.json")).unwrap();
-        let whole: Value = serde_json::from_str(&text).unwrap();
-        let mut all = Vec::new();
-        for panel in whole["panels"].as_array().unwrap() {
+impl DashboardQueries {
+    fn load() -> Self {
+        let text = fs::read_to_string(deploy_path("grafana/naru.json")).unwrap();
+        let dashboard: Value = serde_json::from_str(&text).unwrap();
+        let mut queries = Vec::new();
+        for panel in dashboard["panels"].as_array().unwrap() {
             let title = panel["title"].as_str().unwrap();
             let targets = panel["targets"].as_array().into_iter().flatten();
             for target in targets {
@@ -167,92 +181,98 @@ impl Dashboard {
                     .replace("$__range", "1h")
                     .replace("$service", ".*");
                 assert!(!expression.contains('$'), "{title}: {expression}");
-                all.push((title.to_owned(), expression));
+                queries.push((title.to_owned(), expression));
             }
         }
-        assert!(all.len() > 20, "{all:?}");
-        Self(all)
+        assert!(queries.len() > 20, "{queries:?}");
+        Self(queries)
     }
 
-    /// Has them checked as if they were rules.
-    fn check_by_promtool(&self, kube: &Kube) {
+    /// Validates the expressions by passing them to `promtool` as recording rules.
+    fn validate_with_promtool(&self, kube: &KubeCluster) {
         let numbered = self.0.iter().enumerate();
-        let rules = numbered.map(|(at, (_, expression))| {
-            json!({"record": format!("dashboard:{at}"), "expr": expression})
+        let rules = numbered.map(|(index, (_, expression))| {
+            json!({"record": format!("dashboard:{index}"), "expr": expression})
         });
         let rules: Vec<Value> = rules.collect();
         let file = kube.lab().dir().join("dashboard.yaml");
         let text = json!({"groups": [{"name": "dashboard", "rules": rules}]}).to_string();
         fs::write(&file, text).unwrap();
         let check = format!("promtool check rules {}", file.display());
-        kube.lab().node(NODE).sh(&check).unwrap();
+        kube.lab().netns(PROMETHEUS_NODE).run_shell(&check).unwrap();
     }
 }
 
-/// Asks Prometheus' HTTP API.
-fn api(kube: &Kube, what: &str, query: &[&str]) -> Option<Value> {
-    let url = format!("http://{PROMETHEUS}/api/v1/{what}");
+/// Calls an endpoint of Prometheus' HTTP API. Returns the response's `data`, or `None` if
+/// Prometheus does not respond.
+fn call_prometheus_api(kube: &KubeCluster, endpoint: &str, query: &[&str]) -> Option<Value> {
+    let url = format!("http://{PROMETHEUS_ADDRESS}/api/v1/{endpoint}");
     let mut args = vec!["-sS", "--max-time", "10", "-G", &url];
     for part in query {
         args.extend(["--data-urlencode", part]);
     }
-    let said = kube.lab().node(NODE).run("curl", &args).ok()?;
-    let mut said: Value = serde_json::from_str(&said).ok()?;
-    assert_eq!(said["status"], "success", "{query:?}: {said}");
-    Some(said["data"].take())
+    let body = kube.lab().netns(PROMETHEUS_NODE).run("curl", &args).ok()?;
+    let mut response: Value = serde_json::from_str(&body).ok()?;
+    assert_eq!(response["status"], "success", "{query:?}: {response}");
+    Some(response["data"].take())
 }
 
-/// The series that an expression gives now; none where Prometheus does not answer.
-fn ask(kube: &Kube, expression: &str) -> Option<Vec<Value>> {
+/// Runs an instant query and returns its series, or `None` if Prometheus does not respond.
+fn query_prometheus(kube: &KubeCluster, expression: &str) -> Option<Vec<Value>> {
     let query = format!("query={expression}");
-    let data = api(kube, "query", &[&query])?;
+    let data = call_prometheus_api(kube, "query", &[&query])?;
     data["result"].as_array().cloned()
 }
 
-/// Alerts that fire, or will if it goes on so.
-fn alerts(kube: &Kube) -> BTreeSet<String> {
-    let data = api(kube, "alerts", &[]).unwrap();
+/// Returns the names of the alerts that are pending or firing.
+fn active_alerts(kube: &KubeCluster) -> BTreeSet<String> {
+    let data = call_prometheus_api(kube, "alerts", &[]).unwrap();
     let alerts = data["alerts"].as_array().unwrap().iter();
-    let names = alerts.map(|it| it["labels"]["alertname"].as_str().unwrap());
+    let names = alerts.map(|alert| alert["labels"]["alertname"].as_str().unwrap());
     names.map(str::to_owned).collect()
 }
 
-/// The metrics of these names that Naru's pages or rules are to have.
-fn named(expression: &str) -> BTreeSet<&str> {
-    let is_part = |it: char| it.is_ascii_alphanumeric() || matches!(it, '_' | ':');
-    let mut words: BTreeSet<&str> = expression.split(|it| !is_part(it)).collect();
-    let ours = ["naru_", "naru:", "metallb_", "process_"];
-    words.retain(|word| ours.iter().any(|it| word.starts_with(it)));
+/// Returns the metric names in a PromQL expression that Naru's exporters or recording rules must
+/// provide.
+fn referenced_metrics(expression: &str) -> BTreeSet<&str> {
+    let is_name_char =
+        |character: char| character.is_ascii_alphanumeric() || matches!(character, '_' | ':');
+    let mut words: BTreeSet<&str> = expression
+        .split(|character| !is_name_char(character))
+        .collect();
+    let prefixes = ["naru_", "naru:", "metallb_", "process_"];
+    words.retain(|word| prefixes.iter().any(|prefix| word.starts_with(prefix)));
     words
 }
 
-/// The names of a page's samples.
-fn sampled(page: &str) -> impl Iterator<Item = String> {
-    let samples = page.lines().filter(|it| !it.starts_with('#'));
-    samples.filter_map(|it| Some(it.split(['{', ' ']).next()?.to_owned()))
+/// Returns the metric name of each sample on a metrics page.
+fn sample_names(page: &str) -> impl Iterator<Item = String> {
+    let samples = page.lines().filter(|line| !line.starts_with('#'));
+    samples.filter_map(|line| Some(line.split(['{', ' ']).next()?.to_owned()))
 }
 
-/// What `promtool check metrics` says to a page.
-fn complaints_about(kube: &Kube, page: &str) -> BTreeSet<String> {
-    // It reads the older format, in which a counter is described by its whole name.
+/// Returns the warnings of `promtool check metrics` for a metrics page.
+fn lint_metrics(kube: &KubeCluster, page: &str) -> BTreeSet<String> {
+    // promtool reads the Prometheus text format, not OpenMetrics. There, a counter's metadata lines
+    // include the `_total` suffix.
     let counters: BTreeSet<&str> = page
         .lines()
-        .filter_map(|it| it.strip_prefix("# TYPE ")?.strip_suffix(" counter"))
+        .filter_map(|line| line.strip_prefix("# TYPE ")?.strip_suffix(" counter"))
         .collect();
     let mut text = String::new();
     for line in page.lines() {
         let words: Vec<&str> = line.splitn(4, ' ').collect();
         text += &match words[..] {
-            ["#", what, name, rest] if counters.contains(name) => {
-                format!("# {what} {name}_total {rest}\n")
+            ["#", keyword, name, rest] if counters.contains(name) => {
+                format!("# {keyword} {name}_total {rest}\n")
             }
             _ => format!("{line}\n"),
         };
     }
     let file = kube.lab().dir().join("page").display().to_string();
     fs::write(&file, text).unwrap();
-    // It fails where it has anything to say.
+    // promtool exits with an error if it prints any warning.
     let check = format!("promtool check metrics < {file} 2>&1 || true");
-    let said = kube.lab().node(NODE).sh(&check).unwrap();
-    said.lines().map(str::to_owned).collect()
+    let output = kube.lab().netns(PROMETHEUS_NODE).run_shell(&check).unwrap();
+    output.lines().map(str::to_owned).collect()
 }

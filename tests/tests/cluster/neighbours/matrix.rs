@@ -1,4 +1,5 @@
-//! Pairs of a client and an address, each with the result that Kubernetes prescribes.
+//! The connectivity matrix: pairs of a client and a Service address, each with the result that
+//! Kubernetes specifies.
 
 use std::{
     collections::BTreeSet,
@@ -7,16 +8,17 @@ use std::{
     time::{Duration, Instant},
 };
 
-use naru_lab::{Kube, Reach};
+use naru_lab::{KubeCluster, Reachability};
 
 use super::workloads::{
     CLIENT, Forwarding, GUARDED_CLUSTER, GUARDED_LOCAL, ROUTED_ADDRESS, ROUTED_CLIENT, SERVICES,
     SOLO, Service,
 };
-use crate::harness::{NODES, figure};
+use crate::harness::{NODES, report_measurement};
 
-/// The time that the cluster gets to follow a change. kube-proxy retries a failed sync after 30 s.
-const SETTLE: Duration = Duration::from_secs(45);
+/// The time allowed for the cluster to converge after a change. kube-proxy retries a failed sync
+/// after 30 s.
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(45);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Client {
@@ -26,9 +28,9 @@ enum Client {
     Routed,
     /// A process on nuc01.
     Node,
-    /// A pod on nuc01 that is no backend.
+    /// A pod on nuc01 that is not a backend of any Service.
     Pod,
-    /// The only backend of two Services, which reaches itself through them.
+    /// The only backend pod of two Services. Its connections to them test hairpin traffic.
     Backend,
 }
 
@@ -51,19 +53,19 @@ struct Case {
     client: Client,
     service: &'static Service,
     frontend: Frontend,
-    /// Whether the NetworkPolicies admit the client.
-    admitted: bool,
+    /// Whether the NetworkPolicies allow this client to reach the Service's pods.
+    allowed_by_policy: bool,
 }
 
-/// The cases for a cluster.
-pub struct Matrix<'a> {
-    kube: &'a Kube,
+/// All connectivity test cases for one cluster.
+pub struct ConnectivityMatrix<'a> {
+    kube: &'a KubeCluster,
     cases: Vec<Case>,
 }
 
 impl Client {
-    /// Returns the address of a client outside the cluster.
-    fn external_address(self, kube: &Kube) -> Option<IpAddr> {
+    /// Returns the client's IP address, or `None` if the client is inside the cluster.
+    fn external_address(self, kube: &KubeCluster) -> Option<IpAddr> {
         match self {
             Self::Lan => Some(kube.lab().topology().clients[0].address.into()),
             Self::Routed => Some(ROUTED_ADDRESS.into()),
@@ -71,19 +73,19 @@ impl Client {
         }
     }
 
-    /// Runs `naru-lab reach` with these arguments.
-    fn reach(self, kube: &Kube, args: &str) -> naru_lab::Result<String> {
-        let on_machine = format!("{} reach {args}", kube.lab().program().display());
+    /// Runs `naru-lab reach` with `args` on this client, and returns its output.
+    fn run_reach_probe(self, kube: &KubeCluster, args: &str) -> naru_lab::Result<String> {
+        let on_machine = format!("{} reach {args}", kube.lab().lab_binary().display());
         let in_pod = |app| {
-            kube.exec(
+            kube.exec_in_pod(
                 &format!("daemonset/{app}"),
                 &format!("naru-lab reach {args}"),
             )
         };
         match self {
-            Self::Lan => kube.lab().node("client").sh(&on_machine),
-            Self::Routed => kube.lab().node(ROUTED_CLIENT).sh(&on_machine),
-            Self::Node => kube.shell("nuc01", &on_machine),
+            Self::Lan => kube.lab().netns("client").run_shell(&on_machine),
+            Self::Routed => kube.lab().netns(ROUTED_CLIENT).run_shell(&on_machine),
+            Self::Node => kube.run_on_node("nuc01", &on_machine),
             Self::Pod => in_pod(CLIENT.name),
             Self::Backend => in_pod(SOLO.name),
         }
@@ -91,20 +93,21 @@ impl Client {
 }
 
 impl Case {
-    fn address(&self, kube: &Kube) -> SocketAddr {
+    fn destination(&self, kube: &KubeCluster) -> SocketAddr {
         match self.frontend {
-            Frontend::LoadBalancer => self.service.load_balancer(),
+            Frontend::LoadBalancer => self.service.load_balancer_address(),
             Frontend::ClusterIp => self.service.cluster_ip(),
             Frontend::NodePort(node) => {
-                let address = kube.lab().topology().address_of(node).unwrap();
+                let address = kube.lab().topology().machine_address(node).unwrap();
                 (address, self.service.node_port()).into()
             }
         }
     }
 
-    /// Describes how a result differs from the expected one.
-    fn fault(&self, kube: &Kube, reach: &Reach) -> Option<String> {
-        if !self.admitted {
+    /// Describes how the probe result differs from the expected result. Returns `None` if the case
+    /// passes.
+    fn describe_mismatch(&self, kube: &KubeCluster, reach: &Reachability) -> Option<String> {
+        if !self.allowed_by_policy {
             let answered = !reach.pods.is_empty();
             return answered.then(|| format!("passes the NetworkPolicy: {reach:?}"));
         }
@@ -122,20 +125,22 @@ impl Case {
             Forwarding::Cluster => false,
         };
         let source = self.client.external_address(kube)?;
-        let source_is_lost = keeps_source && reach.sources != BTreeSet::from([source]);
-        source_is_lost.then(|| format!("the pods see {:?}, not {source}", reach.sources))
+        let source_is_lost = keeps_source && reach.source_ips != BTreeSet::from([source]);
+        source_is_lost.then(|| format!("the pods see {:?}, not {source}", reach.source_ips))
     }
 }
 
-impl<'a> Matrix<'a> {
-    /// Pairs every client with every address that it can route to.
-    pub fn open(kube: &'a Kube) -> Self {
+impl<'a> ConnectivityMatrix<'a> {
+    /// Builds the matrix for a cluster without NetworkPolicies: every client with every address
+    /// that it can route to.
+    pub fn without_policies(kube: &'a KubeCluster) -> Self {
         let mut cases = Vec::new();
         for client in CLIENTS {
             for service in &SERVICES {
                 let nodes = match service.forwarding {
                     Forwarding::Local => service.app.nodes,
-                    // The first node has no backend of some Services, the second has one of each.
+                    // The first node lacks a backend for some Services. The second node has a
+                    // backend for every Service.
                     Forwarding::Cluster | Forwarding::Dsr => &NODES[..2],
                 };
                 let mut frontends = vec![Frontend::LoadBalancer];
@@ -147,15 +152,16 @@ impl<'a> Matrix<'a> {
                     client,
                     service,
                     frontend,
-                    admitted: true,
+                    allowed_by_policy: true,
                 }));
             }
         }
         Self { kube, cases }
     }
 
-    /// Adds the Services whose pod admits only two of the clients.
-    pub fn with_policies(kube: &'a Kube) -> Self {
+    /// Builds the basic matrix plus cases for the Services whose NetworkPolicy allows only two of
+    /// the clients.
+    pub fn with_policies(kube: &'a KubeCluster) -> Self {
         use Client::{Backend, Lan, Pod, Routed};
         use Frontend::{ClusterIp, LoadBalancer, NodePort};
         let guarded = [
@@ -170,31 +176,31 @@ impl<'a> Matrix<'a> {
             (Lan, &GUARDED_LOCAL, LoadBalancer, false),
             (Lan, &GUARDED_LOCAL, NodePort("nuc03"), false),
         ];
-        let mut matrix = Self::open(kube);
+        let mut matrix = Self::without_policies(kube);
         let guarded = guarded.map(|(client, service, frontend, admitted)| Case {
             client,
             service,
             frontend,
-            admitted,
+            allowed_by_policy: admitted,
         });
         matrix.cases.extend(guarded);
         matrix
     }
 
-    /// Waits until each case has passed once, so that the cluster has settled. Then checks all cases
-    /// again without a second chance, and returns a line for each failure.
-    pub fn run(&self, neighbours: &str) -> Vec<String> {
+    /// Waits until each case has passed once, which shows that the cluster has converged. Then
+    /// checks all cases again without retries, and returns a line for each failure.
+    pub fn run_all(&self, scenario: &str) -> Vec<String> {
         let all: Vec<&Case> = self.cases.iter().collect();
         let (began, mut pending) = (Instant::now(), all.clone());
-        while !pending.is_empty() && began.elapsed() < SETTLE {
-            let failures = self.check(&pending, "--timeout=1");
+        while !pending.is_empty() && began.elapsed() < CONVERGENCE_TIMEOUT {
+            let failures = self.probe_cases(&pending, "--timeout=1");
             pending = failures.into_iter().map(|(case, _)| case).collect();
             thread::sleep(Duration::from_secs(1));
         }
-        let failures = self.check(&all, "--large");
-        let setting = format!("{}, {neighbours}", self.kube.options().pod_network.name());
+        let failures = self.probe_cases(&all, "--large");
+        let setting = format!("{}, {scenario}", self.kube.options().pod_network.name());
         let (pairs, failed) = (all.len(), failures.len());
-        figure(&format!(
+        report_measurement(&format!(
             "{setting}: {pairs} pairs of client and address, {failed} failed"
         ));
         let describe = |(case, fault): (&Case, String)| {
@@ -206,28 +212,31 @@ impl<'a> Matrix<'a> {
         failures.into_iter().map(describe).collect()
     }
 
-    /// Checks cases, one client after the other, and returns those that fail with their faults.
-    fn check<'c>(&self, cases: &[&'c Case], options: &str) -> Vec<(&'c Case, String)> {
+    /// Probes the cases, one client at a time. Returns each failed case with a description of the
+    /// failure.
+    fn probe_cases<'c>(&self, cases: &[&'c Case], options: &str) -> Vec<(&'c Case, String)> {
         let mut failures = Vec::new();
-        for cases in CLIENTS.map(|client| cases_of(client, cases)) {
+        for cases in CLIENTS.map(|client| cases_for_client(client, cases)) {
             let Some(first) = cases.first() else {
                 continue;
             };
-            let addresses = cases.iter().map(|case| case.address(self.kube).to_string());
+            let addresses = cases
+                .iter()
+                .map(|case| case.destination(self.kube).to_string());
             let args = format!("{options} {}", addresses.collect::<Vec<_>>().join(" "));
-            let output = first.client.reach(self.kube, &args).unwrap();
-            let results: Vec<Reach> = serde_json::from_str(&output).unwrap();
+            let output = first.client.run_reach_probe(self.kube, &args).unwrap();
+            let results: Vec<Reachability> = serde_json::from_str(&output).unwrap();
             assert_eq!(results.len(), cases.len());
             let results = cases.into_iter().zip(results);
-            failures.extend(
-                results.filter_map(|(case, reach)| Some((case, case.fault(self.kube, &reach)?))),
-            );
+            failures.extend(results.filter_map(|(case, reach)| {
+                Some((case, case.describe_mismatch(self.kube, &reach)?))
+            }));
         }
         failures
     }
 }
 
-fn cases_of<'c>(client: Client, cases: &[&'c Case]) -> Vec<&'c Case> {
+fn cases_for_client<'c>(client: Client, cases: &[&'c Case]) -> Vec<&'c Case> {
     let cases = cases.iter().copied();
     cases.filter(|case| case.client == client).collect()
 }

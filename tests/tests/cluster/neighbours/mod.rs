@@ -1,52 +1,56 @@
-//! Naru with the arguments of `deploy/`, beside a real pod network, kube-proxy and NetworkPolicies:
-//! every kind of address from every kind of client.
+//! Tests Naru, configured as in `deploy/`, together with a real pod network, kube-proxy and
+//! NetworkPolicies. Every kind of client connects to every kind of Service address.
 
 mod matrix;
 mod workloads;
 
-use naru_lab::{Kube, KubeOptions, KubeProxy, PodNetwork, Topology};
+use naru_lab::{KubeCluster, KubeOptions, KubeProxyMode, PodNetwork, Topology};
 
-use self::matrix::Matrix;
-use crate::harness::options;
+use self::matrix::ConnectivityMatrix;
+use crate::harness::default_options;
 
 #[test]
-fn every_address_works_on_flannel() {
+fn all_service_addresses_are_reachable_on_flannel_in_each_kube_proxy_mode() {
     check_with_each_kube_proxy(PodNetwork::Flannel);
 }
 
 #[test]
-fn every_address_works_on_the_calico_imitation() {
+fn all_service_addresses_are_reachable_on_simulated_calico_in_each_kube_proxy_mode() {
     check_with_each_kube_proxy(PodNetwork::CalicoImitation);
 }
 
-/// Runs the matrix in one cluster whose neighbours change, and reports all failures at the end.
+/// Runs the connectivity matrix in one cluster, first without NetworkPolicies and then with them in
+/// each kube-proxy mode. Reports all failures at the end.
 fn check_with_each_kube_proxy(pod_network: PodNetwork) {
-    let kube = Kube::start(KubeOptions {
-        topology: Topology::nuc_without_pods().with_client(workloads::ROUTED_CLIENT),
+    let kube = KubeCluster::start(KubeOptions {
+        topology: Topology::three_nodes_no_pods().with_client(workloads::ROUTED_CLIENT),
         pod_network,
-        kube_proxy: KubeProxy::Iptables,
-        ..options()
+        kube_proxy: KubeProxyMode::Iptables,
+        ..default_options()
     })
     .unwrap();
-    workloads::create(&kube);
-    let mut failures = Matrix::open(&kube).run("kube-proxy iptables, no NetworkPolicies");
+    workloads::create_workloads(&kube);
+    let mut failures = ConnectivityMatrix::without_policies(&kube)
+        .run_all("kube-proxy iptables, no NetworkPolicies");
 
     kube.enforce_network_policies().unwrap();
     workloads::create_policies(&kube);
-    let matrix = Matrix::with_policies(&kube);
-    failures.extend(matrix.run("kube-proxy iptables"));
-    for mode in [KubeProxy::Nftables, KubeProxy::None] {
+    let matrix = ConnectivityMatrix::with_policies(&kube);
+    failures.extend(matrix.run_all("kube-proxy iptables"));
+    for mode in [KubeProxyMode::Nftables, KubeProxyMode::None] {
         kube.set_kube_proxy(mode).unwrap();
-        failures.extend(matrix.run(&format!("kube-proxy {}", mode.name())));
+        failures.extend(matrix.run_all(&format!("kube-proxy {}", mode.name())));
     }
 
     // After a reboot without kube-proxy, flanneld reaches the API server only through Naru, and Naru
     // starts before the tunnel exists.
     if pod_network == PodNetwork::Flannel {
-        kube.off("nuc03").unwrap();
-        kube.on("nuc03").unwrap();
+        kube.power_off("nuc03").unwrap();
+        kube.power_on("nuc03").unwrap();
         workloads::wait_until_ready(&kube);
-        failures.extend(Matrix::with_policies(&kube).run("kube-proxy none, after a reboot"));
+        failures.extend(
+            ConnectivityMatrix::with_policies(&kube).run_all("kube-proxy none, after a reboot"),
+        );
     }
     assert!(failures.is_empty(), "\n{}", failures.join("\n"));
 }

@@ -1,36 +1,37 @@
-//! The pods, Services, NetworkPolicies and clients of the matrix.
+//! The pods, Services, NetworkPolicies and clients of the connectivity matrix.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
-use naru_lab::{Kube, UPLINK};
+use naru_lab::{KubeCluster, UPLINK};
 use serde_json::{Value, json};
 
 use crate::harness::{NODES, kubectl};
 
-/// A machine that reaches the nodes only through their default router, and its address.
+/// The name of the client machine that reaches the nodes only through their default router.
 pub const ROUTED_CLIENT: &str = "routed";
 pub const ROUTED_ADDRESS: Ipv4Addr = Ipv4Addr::new(172, 31, 0, 2);
 const TARGET_PORT: u16 = 8080;
 
-/// Pods of the lab's web server, one on each of some nodes. Each answers with `NAME@NODE`.
+/// A DaemonSet of the lab's web server, with one pod on each of `nodes`. Each pod answers with
+/// `NAME@NODE`.
 pub struct App {
     pub name: &'static str,
     pub nodes: &'static [&'static str],
     host_network: bool,
 }
 
-pub const WEB: App = App::on("web", &NODES);
-pub const SOLO: App = App::on("solo", &["nuc02"]);
-pub const CLIENT: App = App::on("client", &["nuc01"]);
-/// With the policies, it admits only [`CLIENT`] and [`ROUTED_ADDRESS`].
-pub const GUARDED: App = App::on("guarded", &["nuc03"]);
+pub const WEB: App = App::on_nodes("web", &NODES);
+pub const SOLO: App = App::on_nodes("solo", &["nuc02"]);
+pub const CLIENT: App = App::on_nodes("client", &["nuc01"]);
+/// The app whose NetworkPolicy allows only [`CLIENT`] and [`ROUTED_ADDRESS`].
+pub const GUARDED: App = App::on_nodes("guarded", &["nuc03"]);
 const HOST: App = App {
     host_network: true,
-    ..App::on("host", &["nuc02", "nuc03"])
+    ..App::on_nodes("host", &["nuc02", "nuc03"])
 };
 const APPS: [App; 5] = [WEB, SOLO, CLIENT, GUARDED, HOST];
 
-/// How a Service forwards traffic from outside the cluster.
+/// The forwarding mode of a Service for traffic from outside the cluster.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Forwarding {
     Cluster,
@@ -38,7 +39,8 @@ pub enum Forwarding {
     Dsr,
 }
 
-/// A Service of type LoadBalancer with port 80 over TCP and UDP. Its addresses end in `number`.
+/// A LoadBalancer Service with TCP and UDP port 80. `number` is the last octet of its IP addresses
+/// and the offset of its node port.
 pub struct Service {
     pub name: &'static str,
     number: u8,
@@ -58,7 +60,7 @@ pub const GUARDED_CLUSTER: Service = Service::new("guarded", 17, GUARDED, Forwar
 pub const GUARDED_LOCAL: Service = Service::new("guarded-local", 18, GUARDED, Forwarding::Local);
 
 impl App {
-    const fn on(name: &'static str, nodes: &'static [&'static str]) -> Self {
+    const fn on_nodes(name: &'static str, nodes: &'static [&'static str]) -> Self {
         Self {
             name,
             nodes,
@@ -110,7 +112,7 @@ impl Service {
         }
     }
 
-    pub fn load_balancer(&self) -> SocketAddr {
+    pub fn load_balancer_address(&self) -> SocketAddr {
         ([192, 168, 56, self.number], 80).into()
     }
 
@@ -122,7 +124,7 @@ impl Service {
         30000 + u16::from(self.number)
     }
 
-    fn object(&self) -> Value {
+    fn to_manifest(&self) -> Value {
         let ports = ["TCP", "UDP"].map(|protocol| {
             json!({
                 "name": protocol.to_lowercase(), "protocol": protocol,
@@ -139,7 +141,7 @@ impl Service {
             "metadata": { "name": self.name, "namespace": "default", "annotations": annotations },
             "spec": {
                 "type": "LoadBalancer",
-                "loadBalancerIP": self.load_balancer().ip(),
+                "loadBalancerIP": self.load_balancer_address().ip(),
                 "clusterIP": self.cluster_ip().ip(),
                 "externalTrafficPolicy": policy,
                 "selector": { "app": self.app.name },
@@ -150,46 +152,47 @@ impl Service {
 }
 
 /// Creates the pool, the pods, the Services and the routed client.
-pub fn create(kube: &Kube) {
+pub fn create_workloads(kube: &KubeCluster) {
     kube.add_pool([11, 20].map(|last| [192, 168, 56, last].into()))
         .unwrap();
     let services = SERVICES.iter().chain([&GUARDED_CLUSTER, &GUARDED_LOCAL]);
     let objects = APPS.iter().map(App::daemon_set);
-    let objects: Vec<_> = objects.chain(services.map(Service::object)).collect();
-    kube.write(&objects).unwrap();
-    route_client(kube);
+    let objects: Vec<_> = objects.chain(services.map(Service::to_manifest)).collect();
+    kube.apply_objects(&objects).unwrap();
+    set_up_routed_client(kube);
     wait_until_ready(kube);
 }
 
-pub fn wait_until_ready(kube: &Kube) {
+pub fn wait_until_ready(kube: &KubeCluster) {
     kubectl(kube, "rollout status daemonset --timeout=200s");
 }
 
-/// Puts the second client behind the first one, which is the nodes' default router.
-fn route_client(kube: &Kube) {
+/// Routes the second client's traffic through the first client, which is the nodes' default router.
+fn set_up_routed_client(kube: &KubeCluster) {
     let (lab, topology) = (kube.lab(), kube.lab().topology());
     let [router, client] = &topology.clients[..] else {
         panic!("the matrix needs two clients");
     };
-    let (lan, via) = (topology.lan, router.address);
+    let (lan, via) = (topology.lan_subnet, router.address);
     let routes = format!(
         "address add {ROUTED_ADDRESS} dev lo
          route replace {lan} via {via} dev {UPLINK} onlink src {ROUTED_ADDRESS}\n"
     );
-    lab.node(&client.name).ip(&routes).unwrap();
-    let router = lab.node(&router.name);
+    lab.netns(&client.name).run_ip_batch(&routes).unwrap();
+    let router = lab.netns(&router.name);
     let route = format!("route add {ROUTED_ADDRESS} via {}\n", client.address);
-    router.ip(&route).unwrap();
+    router.run_ip_batch(&route).unwrap();
     let settings = [
         ("ipv4/ip_forward", "1"),
         ("ipv4/conf/all/send_redirects", "0"),
         ("ipv4/conf/eth0/send_redirects", "0"),
     ];
-    router.sysctl(&settings).unwrap();
+    router.set_sysctls(&settings).unwrap();
 }
 
-/// Isolates all pods, so that every packet of the matrix has to pass a policy's rules.
-pub fn create_policies(kube: &Kube) {
+/// Creates NetworkPolicies that select all pods, so that every packet of the matrix is subject to a
+/// policy.
+pub fn create_policies(kube: &KubeCluster) {
     let (guarded, client) = (GUARDED.name, CLIENT.name);
     let policies = format!(
         "
@@ -212,5 +215,5 @@ spec:
     - ipBlock: {{cidr: {ROUTED_ADDRESS}/32}}
 "
     );
-    kube.apply(&policies).unwrap();
+    kube.apply_yaml(&policies).unwrap();
 }

@@ -1,23 +1,24 @@
-//! E: an ingress controller behind an address, which routes by host and path, ends TLS, and passes
-//! a database's sessions through.
+//! Walkthrough E: an ingress controller behind a VIP routes by host and path, terminates TLS, and
+//! proxies database sessions over TCP.
 
 use std::{
     io::{BufRead, BufReader, Write},
     process::{Child, ChildStdin, ChildStdout, Stdio},
 };
 
-use naru_lab::{Kube, NetNs};
+use naru_lab::{KubeCluster, NetNs};
 
 use crate::harness::{
-    class_room, field, kubectl, load, none_failed, pods, report, rolled_out, wait,
+    assert_no_request_failed, get_field, kubectl, list_pods, report_request_counts,
+    start_default_cluster, start_load, wait_for_rollout, wait_until,
 };
 
-const ADDRESS: &str = "192.168.56.12";
+const INGRESS_VIP: &str = "192.168.56.12";
 
 #[test]
-fn e_an_ingress_behind_an_address() {
-    let kube = class_room();
-    kube.start_dns().unwrap();
+fn e_ingress_behind_a_vip_serves_http_tls_and_tcp_during_rolling_updates() {
+    let kube = start_default_cluster();
+    kube.install_coredns().unwrap();
     for (app, create) in [
         ("frontend", "--image=frontend --replicas=3 --port=80"),
         ("backend", "--image=backend --replicas=2 --port=8000"),
@@ -25,102 +26,109 @@ fn e_an_ingress_behind_an_address() {
         kubectl(&kube, &format!("create deployment {app} {create}"));
         kubectl(&kube, &format!("expose deployment {app}"));
     }
-    kube.apply(DATABASE).unwrap();
-    rolled_out(&kube, "postgres");
-    secret(&kube);
-    kube.apply(CONTROLLER).unwrap();
-    kube.apply(INGRESS).unwrap();
+    kube.apply_yaml(DATABASE_MANIFEST).unwrap();
+    wait_for_rollout(&kube, "postgres");
+    create_tls_secret(&kube);
+    kube.apply_yaml(INGRESS_CONTROLLER_MANIFEST).unwrap();
+    kube.apply_yaml(INGRESS_MANIFEST).unwrap();
     let service = "service ingress-nginx-controller -n ingress-nginx";
-    wait("the controller's Service has the address", || {
-        field(&kube, service, ".status.loadBalancer.ingress[0].ip") == ADDRESS
+    wait_until("the controller's Service has the address", || {
+        get_field(&kube, service, ".status.loadBalancer.ingress[0].ip") == INGRESS_VIP
     });
 
-    // By host and path, by HTTP and HTTPS.
-    let client = kube.lab().node("client");
+    // Routing by host and path, over HTTP and HTTPS.
+    let client = kube.lab().netns("client");
     let curl = |options: &str, url: &str| {
-        let fixed = format!(
-            "curl -sS --max-time 5 -k --resolve shop.example.com:443:{ADDRESS} \
-             --resolve shop.example.com:80:{ADDRESS} --resolve plain.example.com:80:{ADDRESS}"
+        let base_command = format!(
+            "curl -sS --max-time 5 -k --resolve shop.example.com:443:{INGRESS_VIP} \
+             --resolve shop.example.com:80:{INGRESS_VIP} --resolve plain.example.com:80:{INGRESS_VIP}"
         );
-        client.sh(&format!("{fixed} {options} {url}"))
+        client.run_shell(&format!("{base_command} {options} {url}"))
     };
-    let answers = |url: &str, app: &str| {
-        wait(&format!("{url} is answered by {app}"), || {
-            curl("", url).is_ok_and(|it| it.starts_with(&format!("{app}-")))
+    let wait_answered_by = |url: &str, app: &str| {
+        wait_until(&format!("{url} is answered by {app}"), || {
+            curl("", url).is_ok_and(|body| body.starts_with(&format!("{app}-")))
         });
     };
-    answers("http://plain.example.com/", "frontend");
-    answers("http://plain.example.com/api", "backend");
-    answers("https://shop.example.com/", "frontend");
-    answers("https://shop.example.com/api/items", "backend");
-    // A prefix is one of whole elements.
-    answers("https://shop.example.com/apis", "frontend");
-    let code = "-o /dev/null -w %{http_code}";
-    assert_eq!(curl(code, "http://shop.example.com/").unwrap(), "308");
-    assert_eq!(curl(code, &format!("http://{ADDRESS}/")).unwrap(), "404");
+    wait_answered_by("http://plain.example.com/", "frontend");
+    wait_answered_by("http://plain.example.com/api", "backend");
+    wait_answered_by("https://shop.example.com/", "frontend");
+    wait_answered_by("https://shop.example.com/api/items", "backend");
+    // An Ingress path prefix matches only whole path segments.
+    wait_answered_by("https://shop.example.com/apis", "frontend");
+    let status_only = "-o /dev/null -w %{http_code}";
+    assert_eq!(
+        curl(status_only, "http://shop.example.com/").unwrap(),
+        "308"
+    );
+    assert_eq!(
+        curl(status_only, &format!("http://{INGRESS_VIP}/")).unwrap(),
+        "404"
+    );
 
-    // A database's name resolves in a pod, and a session of it crosses the balancer twice.
-    let (pod, _) = pods(&kube, "frontend").remove(0);
-    let ip = field(&kube, "service db-service", ".spec.clusterIP");
-    let resolved = "getent ahostsv4 db-service | head -1 | cut -d' ' -f1";
-    assert_eq!(kube.exec(&pod, resolved).unwrap().trim(), ip);
-    let mut session = Session::open(client);
-    session.ask("create temporary table seen (n int); select 0");
+    // The database's Service name resolves in a pod. A database session passes through Naru twice:
+    // at the VIP and at the cluster IP.
+    let (pod, _) = list_pods(&kube, "frontend").remove(0);
+    let ip = get_field(&kube, "service db-service", ".spec.clusterIP");
+    let resolve_command = "getent ahostsv4 db-service | head -1 | cut -d' ' -f1";
+    assert_eq!(kube.exec_in_pod(&pod, resolve_command).unwrap().trim(), ip);
+    let mut session = PsqlSession::connect(client);
+    session.execute_sql("create temporary table seen (n int); select 0");
 
-    // Front ends are replaced, all of them, twice.
-    let requests = load(&kube, &format!("http://{ADDRESS}/plain"));
+    // Replace all frontend pods twice with rolling updates.
+    let requests = start_load(&kube, &format!("http://{INGRESS_VIP}/plain"));
     let mut sent = 0;
-    let mut ask = |session: &mut Session| {
+    let mut send_requests = |session: &mut PsqlSession| {
         for url in ["https://shop.example.com/", "http://plain.example.com/"] {
-            let said = curl("", url).unwrap();
-            assert!(said.starts_with("frontend-"), "{said}");
+            let body = curl("", url).unwrap();
+            assert!(body.starts_with("frontend-"), "{body}");
             sent += 1;
         }
-        session.ask("insert into seen values (1); select count(*) from seen")
+        session.execute_sql("insert into seen values (1); select count(*) from seen")
     };
     for image in ["frontend:v2", "frontend:v3"] {
         kubectl(
             &kube,
             &format!("set image deployment frontend frontend={image}"),
         );
-        wait("it is rolled out", || {
-            ask(&mut session);
+        wait_until("the rollout is complete", || {
+            send_requests(&mut session);
             let status = "rollout status deployment frontend --watch=false";
             kubectl(&kube, status).contains("successfully")
         });
     }
-    let count: u64 = ask(&mut session).parse().unwrap();
-    assert!(count >= 3, "the session is the one that it was");
-    report("E", sent, 0);
-    none_failed("E", requests);
+    let count: u64 = send_requests(&mut session).parse().unwrap();
+    assert!(count >= 3, "the database session has survived");
+    report_request_counts("E", sent, 0);
+    assert_no_request_failed("E", requests);
 
-    // The older form.
-    kube.apply(OLDER).unwrap();
+    // The older way to expose an ingress controller: a NodePort Service.
+    kube.apply_yaml(NODE_PORT_MANIFEST).unwrap();
     for node in ["192.168.56.101", "192.168.56.103"] {
         let http = "--resolve plain.example.com:30100:";
         let url = "http://plain.example.com:30100/";
-        wait("it answers on a node's port", || {
-            curl(&format!("{http}{node}"), url).is_ok_and(|it| it.starts_with("frontend-"))
+        wait_until("the ingress answers on the node port", || {
+            curl(&format!("{http}{node}"), url).is_ok_and(|body| body.starts_with("frontend-"))
         });
         let https = "--resolve shop.example.com:30101:";
         let url = "https://shop.example.com:30101/";
-        let said = curl(&format!("{https}{node}"), url).unwrap();
-        assert!(said.starts_with("frontend-"), "{said}");
+        let body = curl(&format!("{https}{node}"), url).unwrap();
+        assert!(body.starts_with("frontend-"), "{body}");
     }
 }
 
-/// A session of the database, by plain TCP through the ingress controller.
-struct Session {
+/// A `psql` session over plain TCP through the ingress controller.
+struct PsqlSession {
     psql: Child,
     input: ChildStdin,
     output: BufReader<ChildStdout>,
 }
 
-impl Session {
-    fn open(client: &NetNs) -> Self {
+impl PsqlSession {
+    fn connect(client: &NetNs) -> Self {
         let mut psql = client.command("psql");
         let args = "-X -A -t -q -v ON_ERROR_STOP=1 -U shop -d shop -h";
-        psql.args(args.split(' ')).arg(ADDRESS);
+        psql.args(args.split(' ')).arg(INGRESS_VIP);
         psql.env("PGPASSWORD", "secret").stdin(Stdio::piped());
         let mut psql = psql.stdout(Stdio::piped()).spawn().unwrap();
         Self {
@@ -130,8 +138,8 @@ impl Session {
         }
     }
 
-    /// Has it do something; gives the one line that it answers.
-    fn ask(&mut self, sql: &str) -> String {
+    /// Executes SQL and returns the single line of output.
+    fn execute_sql(&mut self, sql: &str) -> String {
         writeln!(self.input, "{sql};").unwrap();
         self.input.flush().unwrap();
         let mut line = String::new();
@@ -141,26 +149,26 @@ impl Session {
     }
 }
 
-impl Drop for Session {
+impl Drop for PsqlSession {
     fn drop(&mut self) {
         let _ = self.psql.kill();
         let _ = self.psql.wait();
     }
 }
 
-/// A certificate for the host that has TLS.
-fn secret(kube: &Kube) {
+/// Creates the Secret with a self-signed TLS certificate for `shop.example.com`.
+fn create_tls_secret(kube: &KubeCluster) {
     let dir = kube.lab().dir().join("tls").display().to_string();
     let make = format!(
         "mkdir {dir} && openssl req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=shop.example.com \
          -addext subjectAltName=DNS:shop.example.com -keyout {dir}/key -out {dir}/crt 2>&1"
     );
-    kube.lab().node("nuc01").sh(&make).unwrap();
+    kube.lab().netns("nuc01").run_shell(&make).unwrap();
     let create = format!("create secret tls shop-tls --cert={dir}/crt --key={dir}/key");
     kubectl(kube, &create);
 }
 
-const DATABASE: &str = "
+const DATABASE_MANIFEST: &str = "
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: postgres}
@@ -187,8 +195,8 @@ spec:
   ports: [{port: 5432}]
 ";
 
-/// As ingress-nginx is installed, as far as it concerns traffic.
-const CONTROLLER: &str = "
+/// The parts of the ingress-nginx installation manifest that affect traffic.
+const INGRESS_CONTROLLER_MANIFEST: &str = "
 apiVersion: v1
 kind: Namespace
 metadata: {name: ingress-nginx}
@@ -250,7 +258,7 @@ spec:
   - {name: database, port: 5432, targetPort: database}
 ";
 
-const INGRESS: &str = "
+const INGRESS_MANIFEST: &str = "
 apiVersion: networking.k8s.io/v1
 kind: Ingress
 metadata: {name: shop}
@@ -276,7 +284,7 @@ spec:
         backend: {service: {name: frontend, port: {number: 80}}}
 ";
 
-const OLDER: &str = "
+const NODE_PORT_MANIFEST: &str = "
 apiVersion: v1
 kind: Service
 metadata: {name: ingress-nginx-nodeport, namespace: ingress-nginx}

@@ -1,4 +1,5 @@
-//! D: an address of one's own choice, and even shares. G: generators of load. H: autoscaling.
+//! Walkthroughs D (a requested IP address and even distribution), G (load generators) and H
+//! (autoscaling).
 
 use std::{
     collections::BTreeMap,
@@ -6,28 +7,30 @@ use std::{
     time::{Duration, Instant},
 };
 
-use naru_lab::{Kube, KubeOptions, KubeProxy, LoadOptions, PodNetwork};
+use naru_lab::{KubeCluster, KubeOptions, KubeProxyMode, LoadOptions, PodNetwork};
 
 use crate::harness::{
-    NODES, class_room, expose, field, figure, given, kubectl, load, measured, metrics, none_failed,
-    options, pods, report, rolled_out, start, value, wait, wait_answering,
+    NODES, assert_no_request_failed, default_options, deploy_and_expose, get_field, kubectl,
+    list_pods, metric_value, report_measurement, report_request_counts, scrape_metrics,
+    start_cluster, start_cluster_with_metrics, start_default_cluster, start_load,
+    wait_for_external_ip, wait_for_responding_pods, wait_for_rollout, wait_until,
 };
 
-/// The user chooses the address; `ab` from outside, and what each pod served is counted as the
-/// tutorial counts it, by its log.
+/// The Service requests a specific IP address. `ab` sends requests from outside the cluster, and
+/// the requests per pod are counted from the pod logs, as in the tutorial.
 #[test]
-fn d_an_address_that_was_asked_for() {
-    // The tutorial has kind with Calico.
-    let kube = start(KubeOptions {
+fn d_service_gets_its_requested_ip_and_spreads_requests_evenly() {
+    // The tutorial uses a kind cluster with Calico.
+    let kube = start_cluster(KubeOptions {
         pod_network: PodNetwork::CalicoImitation,
-        kube_proxy: KubeProxy::Iptables,
-        ..options()
+        kube_proxy: KubeProxyMode::Iptables,
+        ..default_options()
     });
     kubectl(
         &kube,
         "create deployment web --image=nginx --replicas=3 --port=80",
     );
-    kube.apply(
+    kube.apply_yaml(
         "apiVersion: v1
 kind: Service
 metadata: {name: web}
@@ -39,63 +42,68 @@ spec:
 ",
     )
     .unwrap();
-    assert_eq!(given(&kube, "web"), "192.168.56.12");
+    assert_eq!(wait_for_external_ip(&kube, "web"), "192.168.56.12");
     let url = "http://192.168.56.12/";
-    wait_answering(&kube, url, 3);
+    wait_for_responding_pods(&kube, url, 3);
     let pool = "ipaddresspool nginx-ip-range -n naru-system";
-    wait("the pool says how full it is", || {
-        field(&kube, pool, ".status.assignedIPv4") == "1"
-            && field(&kube, pool, ".status.availableIPv4") == "2"
+    wait_until("the pool's status shows its usage", || {
+        get_field(&kube, pool, ".status.assignedIPv4") == "1"
+            && get_field(&kube, pool, ".status.availableIPv4") == "2"
     });
-    let before = served(&kube, "web");
-    let client = kube.lab().node("client");
-    let said = client.sh(&format!("ab -q -n 1000 -c 10 {url}")).unwrap();
-    let failed = said.lines().find(|it| it.starts_with("Failed requests:"));
-    assert!(failed.is_some_and(|it| it.ends_with(" 0")), "{said}");
-    report("D", 1000, 0);
-    assert_even(&before, &served(&kube, "web"), 1000);
+    let before = count_requests_by_pod(&kube, "web");
+    let client = kube.lab().netns("client");
+    let output = client
+        .run_shell(&format!("ab -q -n 1000 -c 10 {url}"))
+        .unwrap();
+    let failed = output
+        .lines()
+        .find(|line| line.starts_with("Failed requests:"));
+    assert!(failed.is_some_and(|line| line.ends_with(" 0")), "{output}");
+    report_request_counts("D", 1000, 0);
+    assert_even_distribution(&before, &count_requests_by_pod(&kube, "web"), 1000);
 }
 
-/// Three generators at once, then some that die; what it costs and what each pod gets can be read
-/// meanwhile.
+/// Runs three load generators at once, then kills a generator inside the cluster. The metrics show
+/// the agent's resource use and the flows per pod.
 #[test]
-fn g_load() {
-    let kube = measured();
+fn g_concurrent_load_is_spread_evenly_and_counted_in_metrics() {
+    let kube = start_cluster_with_metrics();
     let create = "--image=nginx --replicas=3 --port=80";
-    let ip = expose(&kube, "myapp", create, "--port=8080 --target-port=80");
+    let ip = deploy_and_expose(&kube, "myapp", create, "--port=8080 --target-port=80");
     let url = format!("http://{ip}:8080/");
-    wait_answering(&kube, &url, 3);
-    let client = kube.lab().node("client");
-    let before = served(&kube, "myapp");
-    let line = format!("hey -disable-keepalive -n 1000 -c 100 {url}");
+    wait_for_responding_pods(&kube, &url, 3);
+    let client = kube.lab().netns("client");
+    let before = count_requests_by_pod(&kube, "myapp");
+    let command = format!("hey -disable-keepalive -n 1000 -c 100 {url}");
     scope(|scope| {
-        let generator = || client.sh(&line).unwrap();
-        let all = [(); 3].map(|()| scope.spawn(generator));
-        for said in all.map(|it| it.join().unwrap()) {
-            // `hey` makes as many for each of its connections.
-            assert!(said.contains("[200]\t1000 responses"), "{said}");
-            assert!(!said.contains("Error distribution"), "{said}");
-            report("G", 1000, 0);
+        let generator = || client.run_shell(&command).unwrap();
+        let threads = [(); 3].map(|()| scope.spawn(generator));
+        for output in threads.map(|thread| thread.join().unwrap()) {
+            // `hey` splits the 1000 requests evenly among its connections, so the total is exact.
+            assert!(output.contains("[200]\t1000 responses"), "{output}");
+            assert!(!output.contains("Error distribution"), "{output}");
+            report_request_counts("G", 1000, 0);
         }
     });
-    let after = served(&kube, "myapp");
-    assert_even(&before, &after, 3000);
+    let after = count_requests_by_pod(&kube, "myapp");
+    assert_even_distribution(&before, &after, 3000);
 
-    // The same by metrics, of the node that the clients come to, with what it costs.
+    // The metrics of the announcing node must show the same distribution, and the agent's CPU and
+    // memory use.
     let announcing = r#"metallb_speaker_announced{service="default/myapp""#;
-    let pages = NODES.map(|node| metrics(&kube, node));
-    let mut pages = pages.iter().filter(|it| it.contains(announcing));
+    let pages = NODES.map(|node| scrape_metrics(&kube, node));
+    let mut pages = pages.iter().filter(|page| page.contains(announcing));
     let page = pages.next().unwrap();
     assert_eq!(pages.next(), None, "one node announces");
     for pod in after.keys() {
-        let flows = value(page, "naru_backend_flows_total", &format!(r#"pod="{pod}""#));
+        let flows = metric_value(page, "naru_backend_flows_total", &format!(r#"pod="{pod}""#));
         assert!(flows >= 900.0, "{pod}: {flows}");
     }
-    assert!(value(page, "process_cpu_seconds_total", "") > 0.0);
-    assert!(value(page, "process_resident_memory_bytes", "") > 1e6);
+    assert!(metric_value(page, "process_cpu_seconds_total", "") > 0.0);
+    assert!(metric_value(page, "process_resident_memory_bytes", "") > 1e6);
 
-    // Generators in the cluster, of which one dies, and comes back.
-    kube.apply(&format!(
+    // Run load generators inside the cluster. One of them is killed and restarts.
+    kube.apply_yaml(&format!(
         "apiVersion: apps/v1
 kind: Deployment
 metadata: {{name: fortio}}
@@ -112,80 +120,83 @@ spec:
 "
     ))
     .unwrap();
-    rolled_out(&kube, "fortio");
-    let requests = load(&kube, &url);
-    let (victim, _) = pods(&kube, "fortio").remove(0);
-    // The container may end before it has said that this was done.
-    let _ = kube.exec(&victim, "pkill -9 -x hey");
-    wait("it comes back", || {
-        let of = format!("pod {victim}");
-        field(&kube, &of, ".status.containerStatuses[0].restartCount") == "1"
-            && kube.exec(&victim, "pgrep -x hey").is_ok()
+    wait_for_rollout(&kube, "fortio");
+    let requests = start_load(&kube, &url);
+    let (victim, _) = list_pods(&kube, "fortio").remove(0);
+    // The container may exit before the exec command reports success.
+    let _ = kube.exec_in_pod(&victim, "pkill -9 -x hey");
+    wait_until("the killed generator restarts", || {
+        let object = format!("pod {victim}");
+        get_field(&kube, &object, ".status.containerStatuses[0].restartCount") == "1"
+            && kube.exec_in_pod(&victim, "pgrep -x hey").is_ok()
     });
-    none_failed("G", requests);
+    assert_no_request_failed("G", requests);
 }
 
-/// One to thirty pods by what they use, and back.
+/// A HorizontalPodAutoscaler scales from 1 to 30 pods by CPU use, and back.
 #[test]
-fn h_autoscaling() {
-    let kube = class_room();
-    kube.start_metrics().unwrap();
-    kube.apply(AUTOSCALED).unwrap();
-    let ip = given(&kube, "php-apache");
+fn h_autoscaling_from_1_to_30_pods_and_back_fails_no_request() {
+    let kube = start_default_cluster();
+    kube.install_metrics_server().unwrap();
+    kube.apply_yaml(AUTOSCALED_MANIFEST).unwrap();
+    let ip = wait_for_external_ip(&kube, "php-apache");
     let url = format!("http://{ip}/");
-    wait_answering(&kube, &url, 1);
-    wait("what it uses is known", || {
-        let current = field(&kube, "hpa php-apache", ".status.currentMetrics[0].type");
+    wait_for_responding_pods(&kube, &url, 1);
+    wait_until("the autoscaler has CPU metrics", || {
+        let current = get_field(&kube, "hpa php-apache", ".status.currentMetrics[0].type");
         current == "Resource"
     });
 
-    let endpoints = kube.endpoints();
-    let looping = |connections: usize, pause: Duration| {
+    let endpoints = kube.watch_pod_readiness();
+    let start_requests = |connections: usize, pause: Duration| {
         let limit = Duration::from_secs(300);
         let options = LoadOptions {
             connections,
-            pause,
-            limit,
+            request_delay: pause,
+            max_duration: limit,
             ..LoadOptions::default()
         };
-        kube.lab().client().load(&url, options)
+        kube.lab().client().start_load(&url, options)
     };
-    // A client in a loop: more than the pods are to do, and less than the machine can.
-    let requests = looping(4, Duration::from_millis(10));
-    let mut first: BTreeMap<String, Instant> = BTreeMap::new();
-    wait("there are thirty", || {
+    // This load exceeds the pods' CPU target, but does not saturate the machine.
+    let requests = start_requests(4, Duration::from_millis(10));
+    let mut first_request_at: BTreeMap<String, Instant> = BTreeMap::new();
+    wait_until("thirty pods have answered", || {
         for _ in 0..20 {
             let now = Instant::now();
-            for pod in requests.so_far().by_pod.into_keys() {
-                first.entry(pod).or_insert(now);
+            for pod in requests.snapshot().responses_by_pod.into_keys() {
+                first_request_at.entry(pod).or_insert(now);
             }
             sleep(Duration::from_millis(10));
         }
-        first.len() >= 30
+        first_request_at.len() >= 30
     });
-    // Each took requests within a second of being ready, as far as that is known to anybody.
+    // Each pod must get its first request within a second of becoming ready in the EndpointSlice.
     let endpoints = endpoints.stop().unwrap();
-    let waited = first.iter();
-    let waited = waited.map(|(pod, at)| at.saturating_duration_since(endpoints[pod]));
-    let asked = waited.max().unwrap();
-    figure(&format!(
-        "thirty pods that were added, the slowest: first request {} ms after its EndpointSlice",
-        asked.as_millis()
+    let waited = first_request_at.iter();
+    let waited =
+        waited.map(|(pod, requested_at)| requested_at.saturating_duration_since(endpoints[pod]));
+    let max_delay = waited.max().unwrap();
+    report_measurement(&format!(
+        "scale-up to 30 pods, slowest pod: first request {} ms after its EndpointSlice update",
+        max_delay.as_millis()
     ));
-    assert!(asked < Duration::from_secs(1), "{asked:?}");
-    none_failed("H", requests);
+    assert!(max_delay < Duration::from_secs(1), "{max_delay:?}");
+    assert_no_request_failed("H", requests);
 
-    // The load ends but for a little, which is less than one pod is to do: one by one they go, and
-    // nobody is let down.
-    let requests = looping(1, Duration::from_millis(500));
-    wait("there is one", || pods(&kube, "php-apache").len() == 1);
-    wait_answering(&kube, &url, 1);
-    none_failed("H", requests);
+    // Reduce the load to less than one pod's CPU target. The pods are removed one by one, and no
+    // request may fail.
+    let requests = start_requests(1, Duration::from_millis(500));
+    wait_until("one pod remains", || {
+        list_pods(&kube, "php-apache").len() == 1
+    });
+    wait_for_responding_pods(&kube, &url, 1);
+    assert_no_request_failed("H", requests);
 }
 
-/// The tutorial's, quicker: by its default an autoscaler waits five minutes before it takes pods
-/// away, and fifteen seconds between steps.
-const AUTOSCALED: &str = "
+/// The tutorial's autoscaled Deployment, with faster scaling. By default an autoscaler waits five
+/// minutes before it scales down, and fifteen seconds between steps.
+const AUTOSCALED_MANIFEST: &str = "
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: php-apache}
@@ -227,25 +238,36 @@ spec:
       policies: [{type: Pods, value: 1, periodSeconds: 1}]
 ";
 
-/// Lines by pod of `kubectl logs --prefix`.
-fn served(kube: &Kube, app: &str) -> BTreeMap<String, u64> {
-    let line = format!("logs -l app={app} --prefix --tail=-1");
-    let mut served = BTreeMap::new();
-    for line in kubectl(kube, &line).lines() {
-        // `[pod/NAME/CONTAINER] …`
+/// Returns the number of requests that each pod served, by counting its lines in
+/// `kubectl logs --prefix`.
+fn count_requests_by_pod(kube: &KubeCluster, app: &str) -> BTreeMap<String, u64> {
+    let command = format!("logs -l app={app} --prefix --tail=-1");
+    let mut counts = BTreeMap::new();
+    for line in kubectl(kube, &command).lines() {
+        // Each line starts with `[pod/NAME/CONTAINER]`.
         let pod = line.split('/').nth(1).unwrap_or_default();
-        *served.entry(pod.to_owned()).or_default() += 1;
+        *counts.entry(pod.to_owned()).or_default() += 1;
     }
-    served
+    counts
 }
 
-/// Each of three pods has had its third of so many requests, within a tenth.
+/// Asserts that each of three pods served a third of the `total` requests, within 10 %.
 #[track_caller]
-fn assert_even(before: &BTreeMap<String, u64>, after: &BTreeMap<String, u64>, all: u64) {
+fn assert_even_distribution(
+    before: &BTreeMap<String, u64>,
+    after: &BTreeMap<String, u64>,
+    total: u64,
+) {
     assert_eq!(after.len(), 3, "{after:?}");
-    let shares: Vec<u64> = after.iter().map(|(pod, it)| it - before[pod]).collect();
-    assert_eq!(shares.iter().sum::<u64>(), all, "{shares:?}");
-    let third = all / 3;
-    let even = third * 9 / 10..=third * 11 / 10;
-    assert!(shares.iter().all(|it| even.contains(it)), "{shares:?}");
+    let shares: Vec<u64> = after
+        .iter()
+        .map(|(pod, count)| count - before[pod])
+        .collect();
+    assert_eq!(shares.iter().sum::<u64>(), total, "{shares:?}");
+    let third = total / 3;
+    let tolerance = third * 9 / 10..=third * 11 / 10;
+    assert!(
+        shares.iter().all(|share| tolerance.contains(share)),
+        "{shares:?}"
+    );
 }

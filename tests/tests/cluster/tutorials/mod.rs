@@ -1,5 +1,6 @@
-//! The tutorials, as they are written: their objects, their `kubectl`, real clients, and requests
-//! that go on throughout.
+//! Runs Kubernetes tutorials as written, with their manifests and `kubectl` commands, real clients,
+//! and continuous background requests. The walkthroughs are lettered A to I, and each test name
+//! starts with its letter.
 
 mod ingress;
 mod load;

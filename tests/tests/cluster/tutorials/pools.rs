@@ -1,85 +1,95 @@
-//! C: addresses out of a pool.
+//! Walkthrough C: allocating addresses from a pool.
 
-use naru_lab::{Kube, KubeOptions};
-use naru_tests::CONFIG_MAP;
+use naru_lab::{KubeCluster, KubeOptions};
+use naru_tests::METALLB_CONFIG_MAP;
 
 use crate::harness::{
-    expose, external_ip, field, kill_leader, kubectl, leader, load, none_failed, options, scale,
-    wait, wait_answering,
+    assert_no_request_failed, controller_leader, default_options, deploy_and_expose, external_ip,
+    get_field, kill_leader, kubectl, scale_deployment, start_load, wait_for_responding_pods,
+    wait_until,
 };
 
 #[test]
-fn c_services_get_addresses_of_a_pool_until_there_are_none() {
+fn c_services_get_pool_addresses_until_the_pool_is_exhausted() {
     let options = KubeOptions {
-        controllers: 2,
-        ..options()
+        controller_replicas: 2,
+        ..default_options()
     };
-    let kube = Kube::start(options).unwrap();
+    let kube = KubeCluster::start(options).unwrap();
     kubectl(&kube, "create namespace metallb-system");
-    kube.apply(CONFIG_MAP).unwrap();
+    kube.apply_yaml(METALLB_CONFIG_MAP).unwrap();
     for (app, ip) in [("nginx-1", "192.168.56.11"), ("nginx-2", "192.168.56.12")] {
         let create = "--image=nginx --replicas=3 --port=80";
-        assert_eq!(expose(&kube, app, create, "--port=80"), ip);
+        assert_eq!(deploy_and_expose(&kube, app, create, "--port=80"), ip);
     }
-    let of = |path| field(&kube, "service nginx-1", path);
-    assert_eq!(of(".status.loadBalancer.ingress[0].ipMode"), "VIP");
+    let service_field = |path| get_field(&kube, "service nginx-1", path);
+    assert_eq!(
+        service_field(".status.loadBalancer.ingress[0].ipMode"),
+        "VIP"
+    );
     let pool = r".metadata.annotations.metallb\.io/ip-allocated-from-pool";
-    assert_eq!(of(pool), "nginx-ip-range");
+    assert_eq!(service_field(pool), "nginx-ip-range");
 
-    // One node announces it, and says so.
-    let statuses = || {
-        let of = "servicel2statuses -n naru-system -l metallb.io/service-name=nginx-1";
-        field(&kube, of, ".items[*].status.node")
+    // Exactly one node announces the VIP, and reports that in a ServiceL2Status and an Event.
+    let announcing_nodes = || {
+        let objects = "servicel2statuses -n naru-system -l metallb.io/service-name=nginx-1";
+        get_field(&kube, objects, ".items[*].status.node")
     };
-    wait("a node says so", || statuses().starts_with("nuc0"));
-    let node = statuses();
+    wait_until("a ServiceL2Status names the announcing node", || {
+        announcing_nodes().starts_with("nuc0")
+    });
+    let node = announcing_nodes();
     assert!(!node.contains(' '), "{node}");
-    let of = "get events --field-selector involvedObject.name=nginx-1,reason=nodeAssigned";
-    assert!(kubectl(&kube, of).contains(&node));
+    let get_events = "get events --field-selector involvedObject.name=nginx-1,reason=nodeAssigned";
+    assert!(kubectl(&kube, get_events).contains(&node));
 
-    // All six of a Deployment that is scaled up answer, and none of those that ask is let down.
+    // After a scale-up all six pods answer, and no request fails.
     let url = "http://192.168.56.11/";
-    wait_answering(&kube, url, 3);
-    let requests = load(&kube, url);
-    scale(&kube, "nginx-1", 6);
-    wait_answering(&kube, url, 6);
+    wait_for_responding_pods(&kube, url, 3);
+    let requests = start_load(&kube, url);
+    scale_deployment(&kube, "nginx-1", 6);
+    wait_for_responding_pods(&kube, url, 6);
 
-    // One address is left for two.
+    // Two new Services compete for the last free address.
     for name in ["nginx-3", "nginx-4"] {
         let expose =
             format!("expose deployment nginx-2 --name={name} --type=LoadBalancer --port=80");
         kubectl(&kube, &expose);
         let event = || {
-            let of = format!("get events --field-selector involvedObject.name={name} --no-headers");
-            kubectl(&kube, &of)
+            let get_events =
+                format!("get events --field-selector involvedObject.name={name} --no-headers");
+            kubectl(&kube, &get_events)
         };
         let expected = match name {
             "nginx-3" => "IPAllocated",
             _ => "AllocationFailed",
         };
-        wait("an event says so", || event().contains(expected));
+        wait_until("an Event reports the allocation result", || {
+            event().contains(expected)
+        });
     }
     assert_eq!(external_ip(&kube, "nginx-3"), "192.168.56.13");
     assert_eq!(external_ip(&kube, "nginx-4"), "");
 
-    // The controller that works dies; another one takes over, and moves nothing.
-    let first = kill_leader(&kube);
+    // Kill the leading controller. The other controller takes over and changes no existing
+    // allocation.
+    let old_leader = kill_leader(&kube);
     kubectl(&kube, "delete service nginx-3");
-    wait("another one gives what is free", || {
+    wait_until("the new leader allocates the freed address", || {
         external_ip(&kube, "nginx-4") == "192.168.56.13"
     });
-    assert_ne!(leader(&kube), first);
+    assert_ne!(controller_leader(&kube), old_leader);
     assert_eq!(external_ip(&kube, "nginx-1"), "192.168.56.11");
     assert_eq!(external_ip(&kube, "nginx-2"), "192.168.56.12");
 
-    // A Service that is none for a load balancer any more has no address.
+    // A Service that is no longer of type LoadBalancer loses its address.
     let patch = r#"patch service nginx-2 -p {"spec":{"type":"ClusterIP"}}"#;
     kubectl(&kube, patch);
-    wait("its address is taken back", || {
-        let annotations = field(&kube, "service nginx-2", ".metadata.annotations");
+    wait_until("the Service's address is released", || {
+        let annotations = get_field(&kube, "service nginx-2", ".metadata.annotations");
         external_ip(&kube, "nginx-2").is_empty() && !annotations.contains("from-pool")
     });
-    let gone = kube.lab().client().get("http://192.168.56.12/");
-    assert!(gone.is_err(), "{gone:?}");
-    none_failed("C", requests);
+    let response = kube.lab().client().get("http://192.168.56.12/");
+    assert!(response.is_err(), "{response:?}");
+    assert_no_request_failed("C", requests);
 }

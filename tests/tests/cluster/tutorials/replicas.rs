@@ -1,68 +1,71 @@
-//! A: replicas in turn. B: node ports.
+//! Walkthroughs A (round robin over replicas) and B (node ports).
 
-use naru_lab::{KubeOptions, KubeProxy, PodNetwork, Tally, Topology};
+use naru_lab::{KubeOptions, KubeProxyMode, PodNetwork, RequestStats, Topology};
 
 use crate::harness::{
-    answering, class_room, field, kubectl, load, nest_server, none_failed, options, pods, scale,
-    start, wait, wait_answering,
+    assert_no_request_failed, default_options, deploy_nest_server, get_field, kubectl, list_pods,
+    responding_pods, scale_deployment, start_cluster, start_default_cluster, start_load,
+    wait_for_responding_pods, wait_until,
 };
 
-/// Each of five pods answers exactly twice of ten requests, in turn.
+/// With round robin, each of five pods answers exactly two of ten requests.
 #[test]
-fn a_five_replicas_round_robin() {
-    let kube = start(KubeOptions {
-        topology: Topology::nuc_of(5),
-        // The network of k3s, which k3d runs.
+fn a_five_replicas_share_requests_equally_and_survive_pod_and_node_loss() {
+    let kube = start_cluster(KubeOptions {
+        topology: Topology::with_node_count(5),
+        // The tutorial uses k3d, so this is the network setup of k3s.
         pod_network: PodNetwork::Flannel,
-        kube_proxy: KubeProxy::Iptables,
+        kube_proxy: KubeProxyMode::Iptables,
         network_policies: true,
-        ..options()
+        ..default_options()
     });
-    let url = nest_server(&kube, 5);
-    wait("agents agree on all five", || {
-        let answers = kube.lab().client().many(&url, 10).unwrap();
-        let tally = Tally::of(&answers);
-        tally.failed == 0 && tally.by_pod.len() == 5 && tally.by_pod.values().all(|it| *it == 2)
+    let url = deploy_nest_server(&kube, 5);
+    wait_until("all five pods get equal shares", || {
+        let answers = kube.lab().client().get_many(&url, 10).unwrap();
+        let tally = RequestStats::from_results(&answers);
+        tally.failed == 0
+            && tally.responses_by_pod.len() == 5
+            && tally.responses_by_pod.values().all(|count| *count == 2)
     });
 
-    let requests = load(&kube, &url);
-    let (victim, _) = pods(&kube, "nest-server").remove(0);
+    let requests = start_load(&kube, &url);
+    let (victim, _) = list_pods(&kube, "nest-server").remove(0);
     kubectl(&kube, &format!("delete pod {victim}"));
-    wait_answering(&kube, &url, 5);
-    assert!(!answering(&kube, &url, 20).contains(&victim));
-    none_failed("A", requests);
+    wait_for_responding_pods(&kube, &url, 5);
+    assert!(!responding_pods(&kube, &url, 20).contains(&victim));
+    assert_no_request_failed("A", requests);
 
-    // A node is stopped, not the one with the API server.
-    let listed = pods(&kube, "nest-server");
-    let (lost, node) = listed.iter().find(|(_, node)| node != "nuc01").unwrap();
-    kube.off(node).unwrap();
-    wait("its pod is made elsewhere", || {
-        let now = pods(&kube, "nest-server");
-        now.len() == 5 && now.iter().all(|(_, at)| at != node)
+    // Power off a node other than the one that runs the API server.
+    let listed = list_pods(&kube, "nest-server");
+    let (lost_pod, node) = listed.iter().find(|(_, node)| node != "nuc01").unwrap();
+    kube.power_off(node).unwrap();
+    wait_until("the pod is rescheduled on another node", || {
+        let current_pods = list_pods(&kube, "nest-server");
+        current_pods.len() == 5 && current_pods.iter().all(|(_, pod_node)| pod_node != node)
     });
-    wait_answering(&kube, &url, 5);
-    wait("what the dead node announced others say", || {
-        let of = "servicel2statuses -n naru-system";
-        let said = field(&kube, of, ".items[*].status.node");
-        !said.is_empty() && !said.contains(node)
+    wait_for_responding_pods(&kube, &url, 5);
+    wait_until("no ServiceL2Status names the dead node", || {
+        let objects = "servicel2statuses -n naru-system";
+        let announcing_nodes = get_field(&kube, objects, ".items[*].status.node");
+        !announcing_nodes.is_empty() && !announcing_nodes.contains(node)
     });
-    let requests = load(&kube, &url);
-    assert!(!answering(&kube, &url, 100).contains(lost));
-    kube.on(node).unwrap();
+    let requests = start_load(&kube, &url);
+    assert!(!responding_pods(&kube, &url, 100).contains(lost_pod));
+    kube.power_on(node).unwrap();
     let ready = ".status.conditions[?(@.type==\"Ready\")].status";
-    wait("it is ready again", || {
-        field(&kube, &format!("node {node}"), ready) == "True"
+    wait_until("the node is ready again", || {
+        get_field(&kube, &format!("node {node}"), ready) == "True"
     });
-    none_failed("A", requests);
+    assert_no_request_failed("A", requests);
 }
 
-/// Every node answers on the port, and `kubectl expose` gets one out of the range.
+/// Every node answers on the node port, and `kubectl expose` gets a port from the node port range.
 #[test]
-fn b_node_ports() {
-    let kube = class_room();
+fn b_node_port_service_is_reachable_on_every_node() {
+    let kube = start_default_cluster();
     let create = "create deployment np --image=nginx --replicas=1 --port=80";
     kubectl(&kube, create);
-    kube.apply(
+    kube.apply_yaml(
         "apiVersion: v1
 kind: Service
 metadata: {name: np-svc}
@@ -74,19 +77,19 @@ spec:
     )
     .unwrap();
     for node in &kube.lab().topology().nodes {
-        wait_answering(&kube, &format!("http://{}:30000/", node.address), 1);
+        wait_for_responding_pods(&kube, &format!("http://{}:30000/", node.address), 1);
     }
     let url = "http://192.168.56.102:30000/";
-    let requests = load(&kube, url);
-    scale(&kube, "np", 3);
-    wait_answering(&kube, url, 3);
+    let requests = start_load(&kube, url);
+    scale_deployment(&kube, "np", 3);
+    wait_for_responding_pods(&kube, url, 3);
     kubectl(
         &kube,
         "expose deployment np --name=np-2 --type=NodePort --port=80",
     );
-    let port = field(&kube, "service np-2", ".spec.ports[0].nodePort");
+    let port = get_field(&kube, "service np-2", ".spec.ports[0].nodePort");
     let port: u16 = port.parse().unwrap();
     assert!((30000..=32767).contains(&port), "{port}");
-    wait_answering(&kube, &format!("http://192.168.56.103:{port}/"), 3);
-    none_failed("B", requests);
+    wait_for_responding_pods(&kube, &format!("http://192.168.56.103:{port}/"), 3);
+    assert_no_request_failed("B", requests);
 }

@@ -1,27 +1,30 @@
-//! I: sticky sessions.
+//! Walkthrough I: sticky sessions (`sessionAffinity: ClientIP`).
 
 use crate::harness::{
-    answering, class_room, kubectl, load, nest_server, none_failed, rolled_out, scale, wait,
+    assert_no_request_failed, deploy_nest_server, kubectl, responding_pods, scale_deployment,
+    start_default_cluster, start_load, wait_for_rollout, wait_until,
 };
 
-/// A client stays with its pod, and moves once when that goes.
+/// A client sticks to one pod, and moves exactly once when that pod is deleted.
 #[test]
-fn i_sticky_sessions() {
-    let kube = class_room();
-    let url = nest_server(&kube, 3);
+fn i_session_affinity_keeps_a_client_on_one_pod_until_the_pod_is_deleted() {
+    let kube = start_default_cluster();
+    let url = deploy_nest_server(&kube, 3);
     let patch = r#"{"spec":{"sessionAffinity":"ClientIP","sessionAffinityConfig":{"clientIP":{"timeoutSeconds":600}}}}"#;
     kubectl(&kube, &format!("patch service nest-server -p {patch}"));
-    wait("it sticks", || answering(&kube, &url, 20).len() == 1);
-    let requests = load(&kube, &url);
-    let first = answering(&kube, &url, 30);
+    wait_until("the client sticks to one pod", || {
+        responding_pods(&kube, &url, 20).len() == 1
+    });
+    let requests = start_load(&kube, &url);
+    let first = responding_pods(&kube, &url, 30);
     assert_eq!(first.len(), 1, "{first:?}");
-    let gone = first.first().unwrap();
-    kubectl(&kube, &format!("delete pod {gone}"));
-    let second = answering(&kube, &url, 30);
+    let deleted_pod = first.first().unwrap();
+    kubectl(&kube, &format!("delete pod {deleted_pod}"));
+    let second = responding_pods(&kube, &url, 30);
     assert_eq!(second.len(), 1, "{second:?}");
     assert_ne!(second, first);
-    scale(&kube, "nest-server", 6);
-    rolled_out(&kube, "nest-server");
-    assert_eq!(answering(&kube, &url, 30), second);
-    none_failed("I", requests);
+    scale_deployment(&kube, "nest-server", 6);
+    wait_for_rollout(&kube, "nest-server");
+    assert_eq!(responding_pods(&kube, &url, 30), second);
+    assert_no_request_failed("I", requests);
 }

@@ -1,19 +1,22 @@
-//! F: the life of a Deployment behind a cluster IP and its name.
+//! Walkthrough F: scaling, updating and rolling back a Deployment behind a cluster IP and its DNS
+//! name.
 
-use naru_lab::{Kube, KubeOptions, PodNetwork};
+use naru_lab::{KubeCluster, KubeOptions, PodNetwork};
 
 use crate::harness::{
-    NODES, field, given, kubectl, load, none_failed, options, pods, report, rolled_out, scale,
-    start, wait, wait_answering,
+    NODES, assert_no_request_failed, default_options, get_field, kubectl, list_pods,
+    report_request_counts, scale_deployment, start_cluster, start_load, wait_for_external_ip,
+    wait_for_responding_pods, wait_for_rollout, wait_until,
 };
 
-/// A cluster IP, reached from every node and from pods, through a life of its Deployment.
+/// A cluster IP stays reachable from nodes and pods while its Deployment is scaled, updated and
+/// rolled back.
 #[test]
-fn f_rolling_updates_behind_a_cluster_ip() {
-    // The tutorial has Flannel. Its balancer is kube-proxy, whose place Naru takes.
-    let kube = start(KubeOptions {
+fn f_rolling_update_and_rollback_behind_a_cluster_ip_fail_no_request() {
+    // The tutorial uses Flannel and kube-proxy. Here Naru replaces kube-proxy.
+    let kube = start_cluster(KubeOptions {
         pod_network: PodNetwork::Flannel,
-        ..options()
+        ..default_options()
     });
     let create = "create deployment simple-app --image=simple-app:v1 --replicas=3 --port=5000";
     kubectl(&kube, create);
@@ -21,68 +24,74 @@ fn f_rolling_updates_behind_a_cluster_ip() {
         &kube,
         "expose deployment simple-app --port=80 --target-port=5000",
     );
-    let ip = field(&kube, "service simple-app", ".spec.clusterIP");
+    let ip = get_field(&kube, "service simple-app", ".spec.clusterIP");
     let curl = format!("curl -sS --max-time 5 -D - http://{ip}/");
     for node in NODES {
-        wait("a node reaches it", || kube.shell(node, &curl).is_ok());
+        wait_until("a node reaches the cluster IP", || {
+            kube.run_on_node(node, &curl).is_ok()
+        });
     }
-    let (pod, _) = pods(&kube, "simple-app").remove(0);
-    wait("a pod reaches it", || kube.exec(&pod, &curl).is_ok());
+    let (pod, _) = list_pods(&kube, "simple-app").remove(0);
+    wait_until("a pod reaches the cluster IP", || {
+        kube.exec_in_pod(&pod, &curl).is_ok()
+    });
 
-    // By its name too, which pods ask a DNS for that is balanced itself, over UDP and TCP.
-    kube.start_dns().unwrap();
-    let whole = "simple-app.default.svc.cluster.local";
-    for lines in [
+    // Pods also reach the Service by name. The cluster DNS is itself load-balanced, over UDP and
+    // TCP.
+    kube.install_coredns().unwrap();
+    let fqdn = "simple-app.default.svc.cluster.local";
+    for script in [
         "getent ahostsv4 simple-app | head -1 | cut -d' ' -f1".to_owned(),
-        format!("dig +short +notcp {whole}"),
-        format!("dig +short +tcp {whole}"),
+        format!("dig +short +notcp {fqdn}"),
+        format!("dig +short +tcp {fqdn}"),
     ] {
-        let said = kube.exec(&pod, &lines).unwrap();
-        assert_eq!(said.trim(), ip, "{lines}");
+        let output = kube.exec_in_pod(&pod, &script).unwrap();
+        assert_eq!(output.trim(), ip, "{script}");
     }
     let curl_name = "curl -sS --max-time 5 http://simple-app/";
-    let said = kube.exec(&pod, curl_name).unwrap();
-    assert!(said.starts_with("simple-app-"), "{said}");
-    let dig = format!("dig +short @10.96.0.10 {whole}");
-    assert_eq!(kube.shell("nuc02", &dig).unwrap().trim(), ip);
+    let output = kube.exec_in_pod(&pod, curl_name).unwrap();
+    assert!(output.starts_with("simple-app-"), "{output}");
+    let dig = format!("dig +short @10.96.0.10 {fqdn}");
+    assert_eq!(kube.run_on_node("nuc02", &dig).unwrap().trim(), ip);
 
-    // From outside by an address, with requests on both ways throughout.
+    // Add a LoadBalancer Service. From here on, send requests from both outside and inside the
+    // cluster.
     kubectl(
         &kube,
         "expose deployment simple-app --name=outside --type=LoadBalancer --port=80 --target-port=5000",
     );
-    let url = format!("http://{}/", given(&kube, "outside"));
-    wait_answering(&kube, &url, 3);
-    let requests = load(&kube, &url);
-    let inside = |kube: &Kube| {
-        let lines =
+    let url = format!("http://{}/", wait_for_external_ip(&kube, "outside"));
+    wait_for_responding_pods(&kube, &url, 3);
+    let requests = start_load(&kube, &url);
+    let request_from_inside = |kube: &KubeCluster| {
+        let script =
             format!("for i in $(seq 30); do curl -sS --max-time 5 -o /dev/null http://{ip}/; done");
-        kube.shell("nuc02", &lines).unwrap();
-        report("F", 30, 0);
+        kube.run_on_node("nuc02", &script).unwrap();
+        report_request_counts("F", 30, 0);
     };
-    let version = |expected: &str| {
-        wait("all pods are of the version", || {
-            let of = format!("x-version: {expected}");
-            (0..6).all(|_| kube.shell("nuc03", &curl).unwrap().contains(&of))
+    let wait_for_version = |expected: &str| {
+        wait_until("all pods run the expected version", || {
+            let header = format!("x-version: {expected}");
+            (0..6).all(|_| kube.run_on_node("nuc03", &curl).unwrap().contains(&header))
         });
     };
-    scale(&kube, "simple-app", 10);
-    rolled_out(&kube, "simple-app");
-    wait_answering(&kube, &url, 10);
-    inside(&kube);
+    scale_deployment(&kube, "simple-app", 10);
+    wait_for_rollout(&kube, "simple-app");
+    wait_for_responding_pods(&kube, &url, 10);
+    request_from_inside(&kube);
     kubectl(
         &kube,
         "set image deployment simple-app simple-app=simple-app:v2",
     );
-    inside(&kube);
-    rolled_out(&kube, "simple-app");
-    version("v2");
+    request_from_inside(&kube);
+    wait_for_rollout(&kube, "simple-app");
+    wait_for_version("v2");
     kubectl(&kube, "rollout undo deployment simple-app");
-    inside(&kube);
-    rolled_out(&kube, "simple-app");
-    version("v1");
-    scale(&kube, "simple-app", 3);
-    wait_answering(&kube, &url, 3);
-    inside(&kube);
-    none_failed("F", requests);
+    request_from_inside(&kube);
+    wait_for_rollout(&kube, "simple-app");
+    wait_for_version("v1");
+    scale_deployment(&kube, "simple-app", 3);
+    wait_for_responding_pods(&kube, &url, 3);
+    request_from_inside(&kube);
+    assert_no_request_failed("F", requests);
 }

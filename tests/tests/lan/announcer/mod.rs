@@ -1,5 +1,5 @@
-//! The announcer and the program's answers on a real link, seen from the other end of the
-//! cable.
+//! The announcer's gratuitous ARPs and the BPF program's ARP replies, observed from the other end
+//! of a veth pair.
 
 mod ndp;
 
@@ -12,24 +12,24 @@ use std::{
 };
 
 use lb_common::config::DEFAULT_SEED;
-use lb_model::Desired;
+use lb_model::DesiredState;
 use lb_node::{
     announce::{self, AnnounceState, AnnounceStatus, Announcer, ClaimCounts, Claims, SkipReason},
     compile::compile,
-    datapath::{self, AttachMode, Attachment, Datapath, Lease},
-    net::{Mac, Network, SnatChoice},
+    datapath::{self, ArpDeadline, AttachMode, Attachment, Datapath},
+    net::{Mac, NetlinkClient, SnatConfig},
 };
 use naru_tests::{
-    Netns, cable,
+    Netns, connect_with_veth,
     wire::{ArpFrame, ArpTap},
 };
 use tokio::time::sleep;
 
 const VIP: [u8; 4] = [192, 0, 2, 11];
-const OTHER: [u8; 4] = [192, 0, 2, 12];
-const ALL: [u8; 6] = [0xff; 6];
+const OTHER_VIP: [u8; 4] = [192, 0, 2, 12];
+const BROADCAST_MAC: [u8; 6] = [0xff; 6];
 
-/// A node and a client at the two ends of a cable.
+/// The network namespaces of a node and a client, connected by a veth pair.
 struct Lan {
     node: Netns,
     client: Netns,
@@ -38,36 +38,38 @@ struct Lan {
 impl Lan {
     fn new() -> Self {
         let (node, client) = (Netns::new("node"), Netns::new("client"));
-        cable(&node, "eth0", &client, "lan0");
+        connect_with_veth(&node, "eth0", &client, "lan0");
         node.ip("addr add 192.0.2.1/24 dev eth0");
         client.ip("addr add 192.0.2.100/24 dev lan0");
         client.ip("-6 addr add 2001:db8::100/64 dev lan0 nodad");
         Self { node, client }
     }
 
-    /// The link address that the client finds for an IPv6 address, or nothing.
-    async fn find(&self, vip: Ipv6Addr) -> String {
+    /// Resolves an IPv6 address from the client by NDP. Returns the MAC address, or an empty string
+    /// if nothing answers.
+    async fn resolve_ipv6(&self, vip: Ipv6Addr) -> String {
         self.client.exec("ip -6 neigh flush dev lan0").await;
         let ping = format!("ping -6 -c 1 -W 1 {vip}");
         self.client.exec(&ping).await;
-        let text = said(&self.client, &format!("ip -6 neigh show {vip} dev lan0")).await;
+        let text = command_output(&self.client, &format!("ip -6 neigh show {vip} dev lan0")).await;
         let mut words = text.split_whitespace().skip_while(|word| *word != "lladdr");
         words.nth(1).unwrap_or_default().to_owned()
     }
 
-    /// The multicast groups of IPv6 that the node's interface is in.
-    async fn groups(&self) -> String {
-        said(&self.node, "ip -6 maddr show dev eth0").await
+    /// Returns the listing of the IPv6 multicast groups that the node's interface has joined.
+    async fn multicast_groups(&self) -> String {
+        command_output(&self.node, "ip -6 maddr show dev eth0").await
     }
 
-    fn tap(&self) -> ArpTap {
+    fn open_arp_tap(&self) -> ArpTap {
         ArpTap::open(&self.client, "lan0")
     }
 
-    /// Asks twice, as a user would: the stations that answered, or nothing.
-    async fn arping(&self, vip: [u8; 4]) -> String {
+    /// Sends two ARP requests with `arping`. Returns the MAC addresses that replied, separated by
+    /// spaces.
+    async fn run_arping(&self, vip: [u8; 4]) -> String {
         let command = format!("arping -c 2 -w 2 -I lan0 {}", IpAddr::from(vip));
-        let text = said(&self.client, &command).await;
+        let text = command_output(&self.client, &command).await;
         let replies = text.lines().filter(|line| line.contains("reply from"));
         let macs = replies.filter_map(|line| line.split(['[', ']']).nth(1));
         let mut macs: Vec<_> = macs.map(str::to_lowercase).collect();
@@ -76,90 +78,100 @@ impl Lan {
     }
 }
 
-/// What a command prints.
-async fn said(machine: &Netns, command: &str) -> String {
+/// Runs a command in a network namespace and returns its stdout.
+async fn command_output(machine: &Netns, command: &str) -> String {
     String::from_utf8(machine.exec(command).await.stdout).unwrap()
 }
 
-/// An announcer with the node's `eth0`.
-struct Node {
-    net: Network,
+/// A running announcer, with the ifindex and MAC address of the node's `eth0`.
+struct AnnouncerNode {
+    net: NetlinkClient,
     announcer: Announcer,
-    eth0: u32,
+    eth0_index: u32,
     mac: Mac,
 }
 
-impl Node {
+impl AnnouncerNode {
     async fn start() -> Self {
-        let net = Network::open().unwrap();
+        let net = NetlinkClient::open().unwrap();
         let snapshot = net.snapshot().await.unwrap();
         let eth0 = snapshot.link_named("eth0").unwrap();
         Self {
             announcer: Announcer::start(net.clone()).unwrap(),
-            eth0: eth0.index,
+            eth0_index: eth0.index,
             mac: eth0.mac.unwrap(),
             net,
         }
     }
 
-    fn claim(&self, vips: &[[u8; 4]]) {
-        self.announcer.set_claims(claims(vips, self.eth0));
+    fn claim_vips(&self, vips: &[[u8; 4]]) {
+        self.announcer
+            .set_claims(claims_on_interface(vips, self.eth0_index));
     }
 
-    async fn answering(&self) {
-        self.until("all claims are answered", |status| {
+    async fn wait_until_answering(&self) {
+        self.wait_for_status("all claims are answered", |status| {
             let mut claims = status.iter();
             claims.all(|claim| claim.state == AnnounceState::Answering)
         })
         .await;
     }
 
-    /// Waits until a claim is not announced, for this reason.
-    async fn skipped(&self, reason: SkipReason) {
+    /// Waits until the first claim is skipped for `reason`.
+    async fn wait_until_skipped(&self, reason: SkipReason) {
         let state = AnnounceState::Skipped(reason);
-        let what = format!("{state:?}");
-        self.until(&what, |status| status[0].state == state).await;
+        let description = format!("{state:?}");
+        self.wait_for_status(&description, |status| status[0].state == state)
+            .await;
     }
 
-    /// What the announcer says by itself, without the program's counts.
+    /// Returns the announcer's status without the BPF program's counters.
     fn status(&self) -> Vec<AnnounceStatus> {
         self.announcer.status(&ClaimCounts::new())
     }
 
-    /// Waits a while for the status to become so.
-    async fn until(&self, what: &str, holds: impl Fn(&[AnnounceStatus]) -> bool) {
+    /// Waits until the announcer's status satisfies `condition`. Panics after five seconds.
+    async fn wait_for_status(
+        &self,
+        description: &str,
+        condition: impl Fn(&[AnnounceStatus]) -> bool,
+    ) {
         let started = Instant::now();
-        while !holds(&self.status()) {
+        while !condition(&self.status()) {
             let late = started.elapsed() > Duration::from_secs(5);
-            assert!(!late, "not so after 5 s: {what}: {:?}", self.status());
+            assert!(
+                !late,
+                "timed out after 5 s waiting for: {description}: {:?}",
+                self.status()
+            );
             sleep(Duration::from_millis(5)).await;
         }
     }
 }
 
-/// The program on the node's `eth0`, which answers.
-struct Answering {
+/// The BPF program attached to the node's `eth0`, where it answers ARP and NDP requests.
+struct Responder {
     datapath: Datapath,
-    lease: Lease,
+    deadline: ArpDeadline,
     _attachment: Attachment,
-    pins: Pins,
+    pins: PinDirGuard,
 }
 
-/// Pins that are removed at the end.
-struct Pins(PathBuf);
+/// A BPF pin directory whose programs and maps are removed on drop.
+struct PinDirGuard(PathBuf);
 
-impl Drop for Pins {
+impl Drop for PinDirGuard {
     fn drop(&mut self) {
         datapath::detach(&self.0).unwrap();
     }
 }
 
-impl Answering {
-    async fn start(node: &Node) -> Self {
+impl Responder {
+    async fn start(node: &AnnouncerNode) -> Self {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let name = format!("naru-announce-{}-{number}", std::process::id());
-        let pins = Pins(PathBuf::from("/sys/fs/bpf").join(name));
+        let pins = PinDirGuard(PathBuf::from("/sys/fs/bpf").join(name));
         datapath::preflight(&pins.0).unwrap();
         let options = datapath::Options {
             pin_dir: pins.0.clone(),
@@ -167,135 +179,157 @@ impl Answering {
         };
         let mut datapath = Datapath::open(lb_object::OBJECT, options).unwrap();
         let snapshot = node.net.snapshot().await.unwrap();
-        let attached = BTreeMap::from([(node.eth0, false)]);
-        let choice = SnatChoice::default();
-        let mut around = snapshot.surroundings("node", &attached, BTreeSet::new(), &choice);
-        around.seed = DEFAULT_SEED;
-        let image = compile(&Desired::default(), &around, &datapath.in_use()).unwrap();
+        let attached = BTreeMap::from([(node.eth0_index, false)]);
+        let choice = SnatConfig::default();
+        let mut node_facts = snapshot.build_node_facts("node", &attached, BTreeSet::new(), &choice);
+        node_facts.maglev_seed = DEFAULT_SEED;
+        let image = compile(
+            &DesiredState::default(),
+            &node_facts,
+            &datapath.indices_in_use(),
+        )
+        .unwrap();
         datapath.apply(&image).unwrap();
-        let attachment = datapath.attach("eth0", node.eth0, Some(AttachMode::Generic));
-        let lease = datapath.lease().unwrap();
-        lease.renew(Duration::from_secs(60)).unwrap();
+        let attachment = datapath.attach("eth0", node.eth0_index, Some(AttachMode::Generic));
+        let deadline = datapath.open_arp_deadline().unwrap();
+        deadline.renew(Duration::from_secs(60)).unwrap();
         Self {
             _attachment: attachment.unwrap(),
             datapath,
-            lease,
+            deadline,
             pins,
         }
     }
 
-    /// Claims as the agent does: the program first.
-    async fn claim(&mut self, node: &Node, claims: Claims) {
+    /// Sets the claims in the same order as the agent: first in the BPF program, then in the
+    /// announcer.
+    async fn set_claims(&mut self, node: &AnnouncerNode, claims: Claims) {
         let links = node.net.links().await.unwrap();
-        let answerable = announce::answerable(&claims, &links);
+        let answerable = announce::filter_answerable_claims(&claims, &links);
         self.datapath.set_claims(&answerable).unwrap();
         node.announcer.set_claims(claims);
     }
 
-    /// The status of a claim, with what the program counted.
-    fn only(&self, node: &Node) -> AnnounceStatus {
+    /// Returns the status of the only claim, including the BPF program's counters.
+    fn sole_claim_status(&self, node: &AnnouncerNode) -> AnnounceStatus {
         let counts = self.datapath.claim_counts().unwrap();
         node.announcer.status(&counts)[0].clone()
     }
 
-    /// Ends it before its namespace.
-    fn end(self) {
+    /// Closes the datapath and removes its pins. Call this before the network namespace is deleted.
+    fn tear_down(self) {
         let Self { datapath, pins, .. } = self;
         drop(datapath);
         drop(pins);
     }
 }
 
-fn claims(vips: &[[u8; 4]], index: u32) -> Claims {
+fn claims_on_interface(vips: &[[u8; 4]], index: u32) -> Claims {
     vips.iter()
         .map(|&vip| (IpAddr::from(vip), BTreeSet::from([index])))
         .collect()
 }
 
-/// The two frames of a round, as RFC 5227 and RFC 5944 have them.
-fn round(mac: Mac, vip: [u8; 4]) -> [Vec<u8>; 2] {
+/// Returns the two frames of one announcement: a gratuitous ARP request (RFC 5227) and reply (RFC
+/// 5944).
+fn gratuitous_arp_frames(mac: Mac, vip: [u8; 4]) -> [Vec<u8>; 2] {
     let request = ArpFrame {
-        to: ALL,
-        from: mac.0,
+        dst_mac: BROADCAST_MAC,
+        src_mac: mac.0,
         operation: 1,
-        sender: mac.0,
+        sender_mac: mac.0,
         sender_ip: vip,
-        target: [0; 6],
+        target_mac: [0; 6],
         target_ip: vip,
     };
     let reply = ArpFrame {
         operation: 2,
-        target: mac.0,
+        target_mac: mac.0,
         ..request
     };
-    [request.bytes(), reply.bytes()]
+    [request.to_bytes(), reply.to_bytes()]
 }
 
-/// All frames heard within that time.
-async fn hear(tap: &ArpTap, time: Duration) -> Vec<Vec<u8>> {
+/// Waits for `time`, then returns all frames that the tap has received since it was last read.
+async fn collect_frames(tap: &ArpTap, time: Duration) -> Vec<Vec<u8>> {
     sleep(time).await;
-    tap.take().into_iter().map(|(_, frame)| frame).collect()
+    tap.take_frames()
+        .into_iter()
+        .map(|(_, frame)| frame)
+        .collect()
 }
 
-const SOON: Duration = Duration::from_millis(300);
+const SHORT_DELAY: Duration = Duration::from_millis(300);
 
 #[test]
-fn answers_what_is_claimed_and_nothing_else() {
+fn arp_is_answered_only_for_claimed_addresses() {
     let lan = Lan::new();
     lan.node.block_on(|| async {
-        let node = Node::start().await;
-        let mut program = Answering::start(&node).await;
-        program.claim(&node, claims(&[VIP], node.eth0)).await;
-        node.answering().await;
-        assert_eq!(lan.arping(VIP).await, node.mac.to_string());
-        assert_eq!(lan.arping(OTHER).await, "");
-        let status = program.only(&node);
+        let node = AnnouncerNode::start().await;
+        let mut responder = Responder::start(&node).await;
+        responder
+            .set_claims(&node, claims_on_interface(&[VIP], node.eth0_index))
+            .await;
+        node.wait_until_answering().await;
+        assert_eq!(lan.run_arping(VIP).await, node.mac.to_string());
+        assert_eq!(lan.run_arping(OTHER_VIP).await, "");
+        let status = responder.sole_claim_status(&node);
         assert_eq!(status.interface, "eth0");
         assert!(status.requests_received >= 1);
         assert_eq!(status.requests_received, status.responses_sent);
         assert_eq!(status.conflicts, 0);
 
-        // Who checks whether the address is free learns that it is not.
+        // Duplicate address detection finds the address in use.
         let check = "arping -D -c 1 -w 2 -I lan0 192.0.2.11";
         assert_eq!(lan.client.exec(check).await.status.code(), Some(1));
 
-        program.lease.end();
-        assert_eq!(lan.arping(VIP).await, "", "nobody vouches for it");
-        program.lease.renew(Duration::from_secs(60)).unwrap();
-        assert_eq!(lan.arping(VIP).await, node.mac.to_string());
-        program.claim(&node, Claims::new()).await;
-        assert_eq!(lan.arping(VIP).await, "", "released");
-        program.end();
+        responder.deadline.expire_now();
+        assert_eq!(
+            lan.run_arping(VIP).await,
+            "the deadline has expired",
+            "nobody vouches for it"
+        );
+        responder.deadline.renew(Duration::from_secs(60)).unwrap();
+        assert_eq!(lan.run_arping(VIP).await, node.mac.to_string());
+        responder.set_claims(&node, Claims::new()).await;
+        assert_eq!(lan.run_arping(VIP).await, "", "released");
+        responder.tear_down();
     });
 }
 
 #[test]
-fn a_new_claim_is_announced_five_times() {
+fn a_new_claim_sends_five_rounds_of_gratuitous_arp() {
     let lan = Lan::new();
-    let tap = lan.tap();
+    let tap = lan.open_arp_tap();
     lan.node.block_on(|| async {
-        let node = Node::start().await;
+        let node = AnnouncerNode::start().await;
         let claimed = Instant::now();
-        node.claim(&[VIP]);
+        node.claim_vips(&[VIP]);
         sleep(Duration::from_millis(600)).await;
-        // Said again, and another one joins: only that one is new.
-        node.claim(&[VIP]);
-        node.claim(&[VIP, OTHER]);
+        // Repeat the first claim and add a second. Only the second starts a new burst.
+        node.claim_vips(&[VIP]);
+        node.claim_vips(&[VIP, OTHER_VIP]);
         sleep(Duration::from_millis(6500)).await;
 
-        let heard = tap.take();
-        for vip in [VIP, OTHER] {
-            let of_vip: Vec<_> = heard.iter().filter(|(_, f)| f[28..32] == vip).collect();
-            let frames: Vec<_> = of_vip.iter().map(|(_, frame)| frame.clone()).collect();
-            assert_eq!(frames, vec![round(node.mac, vip); 5].concat());
+        let received = tap.take_frames();
+        for vip in [VIP, OTHER_VIP] {
+            let vip_frames: Vec<_> = received.iter().filter(|(_, f)| f[28..32] == vip).collect();
+            let frames: Vec<_> = vip_frames.iter().map(|(_, frame)| frame.clone()).collect();
+            assert_eq!(
+                frames,
+                vec![gratuitous_arp_frames(node.mac, vip); 5].concat()
+            );
             let later = Duration::from_millis(if vip == VIP { 0 } else { 600 });
-            for (i, (at, _)) in of_vip.iter().enumerate() {
+            for (i, (at, _)) in vip_frames.iter().enumerate() {
                 let due = claimed + later + Duration::from_millis(1100) * (i as u32 / 2);
                 let late = at.saturating_duration_since(due);
-                assert!(*at >= due && late < SOON, "frame {i} is {late:?} late");
+                assert!(
+                    *at >= due && late < SHORT_DELAY,
+                    "frame {i} is {late:?} late"
+                );
             }
         }
-        assert_eq!(heard.len(), 20);
+        assert_eq!(received.len(), 20);
         for status in node.status() {
             assert_eq!(status.gratuitous_sent, 10);
         }
@@ -303,117 +337,142 @@ fn a_new_claim_is_announced_five_times() {
 }
 
 #[test]
-fn a_release_stops_announcements_at_once_and_what_may_be_forgotten_is_announced_anew() {
+fn gratuitous_arp_stops_on_release_and_restarts_on_a_new_claim_link_flap_or_mac_change() {
     let lan = Lan::new();
-    let tap = lan.tap();
+    let tap = lan.open_arp_tap();
     lan.node.block_on(|| async {
-        let node = Node::start().await;
-        node.claim(&[VIP]);
-        node.answering().await;
+        let node = AnnouncerNode::start().await;
+        node.claim_vips(&[VIP]);
+        node.wait_until_answering().await;
         sleep(Duration::from_millis(100)).await;
-        tap.take();
-        node.claim(&[]);
+        tap.take_frames();
+        node.claim_vips(&[]);
         let nothing = Vec::<Vec<u8>>::new();
-        assert_eq!(hear(&tap, Duration::from_millis(1500)).await, nothing);
+        assert_eq!(
+            collect_frames(&tap, Duration::from_millis(1500)).await,
+            nothing
+        );
         assert_eq!(node.status(), vec![]);
 
-        // Claimed again it is new again, even with no time to notice in between.
-        node.claim(&[VIP]);
-        assert_eq!(hear(&tap, SOON).await, round(node.mac, VIP));
-        node.claim(&[]);
-        node.claim(&[VIP]);
-        assert_eq!(hear(&tap, SOON).await, round(node.mac, VIP));
+        // Claiming again starts a new burst, even immediately after a release.
+        node.claim_vips(&[VIP]);
+        assert_eq!(
+            collect_frames(&tap, SHORT_DELAY).await,
+            gratuitous_arp_frames(node.mac, VIP)
+        );
+        node.claim_vips(&[]);
+        node.claim_vips(&[VIP]);
+        assert_eq!(
+            collect_frames(&tap, SHORT_DELAY).await,
+            gratuitous_arp_frames(node.mac, VIP)
+        );
 
-        // Both within the time that notices are gathered.
+        // Both changes fall within one coalescing interval of netlink notifications.
         lan.node.ip("link set eth0 down");
         lan.node.ip("link set eth0 up");
-        assert_eq!(hear(&tap, SOON).await, round(node.mac, VIP), "a flap");
+        assert_eq!(
+            collect_frames(&tap, SHORT_DELAY).await,
+            gratuitous_arp_frames(node.mac, VIP),
+            "after a link flap"
+        );
 
         lan.client.ip("link set lan0 down");
-        node.skipped(SkipReason::NoCarrier).await;
+        node.wait_until_skipped(SkipReason::NoCarrier).await;
         lan.client.ip("link set lan0 up");
-        assert_eq!(hear(&tap, SOON).await, round(node.mac, VIP), "a cable");
+        assert_eq!(
+            collect_frames(&tap, SHORT_DELAY).await,
+            gratuitous_arp_frames(node.mac, VIP),
+            "after a carrier loss"
+        );
 
         let mac = Mac([2, 0, 0, 0, 0, 0x77]);
         lan.node.ip(&format!("link set eth0 address {mac}"));
-        assert_eq!(hear(&tap, SOON).await, round(mac, VIP), "another address");
+        assert_eq!(
+            collect_frames(&tap, SHORT_DELAY).await,
+            gratuitous_arp_frames(mac, VIP),
+            "after a MAC address change"
+        );
     });
 }
 
 #[test]
-fn follows_interfaces_that_come_and_go() {
+fn the_announcer_tracks_an_interface_that_is_created_and_deleted() {
     let lan = Lan::new();
     lan.node.block_on(|| async {
-        let node = Node::start().await;
-        node.announcer.set_claims(claims(&[VIP], 77));
-        node.skipped(SkipReason::Gone).await;
+        let node = AnnouncerNode::start().await;
+        node.announcer.set_claims(claims_on_interface(&[VIP], 77));
+        node.wait_until_skipped(SkipReason::NoSuchInterface).await;
         assert_eq!(node.status()[0].interface, "#77");
 
         let peer = lan.client.name();
-        let cable = format!("link add eth7 index 77 type veth peer name lan7 netns {peer}");
+        let add_veth = format!("link add eth7 index 77 type veth peer name lan7 netns {peer}");
         for _ in 0..2 {
-            lan.node.ip(&cable);
-            node.skipped(SkipReason::Down).await;
+            lan.node.ip(&add_veth);
+            node.wait_until_skipped(SkipReason::Down).await;
             lan.node.ip("link set eth7 up");
-            node.skipped(SkipReason::NoCarrier).await;
+            node.wait_until_skipped(SkipReason::NoCarrier).await;
             let tap = ArpTap::open(&lan.client, "lan7");
             lan.client.ip("link set lan7 up");
-            node.answering().await;
-            assert_eq!(hear(&tap, SOON).await.len(), 2, "announced");
+            node.wait_until_answering().await;
+            assert_eq!(
+                collect_frames(&tap, SHORT_DELAY).await.len(),
+                2,
+                "announced"
+            );
             lan.node.ip("link delete eth7");
-            node.skipped(SkipReason::Gone).await;
+            node.wait_until_skipped(SkipReason::NoSuchInterface).await;
         }
     });
 }
 
 #[test]
-fn counts_who_else_uses_the_address_and_does_not_fight() {
+fn conflicting_arp_from_another_host_is_counted_and_not_contested() {
     let lan = Lan::new();
-    let tap = lan.tap();
+    let tap = lan.open_arp_tap();
     lan.node.block_on(|| async {
-        let node = Node::start().await;
-        node.claim(&[VIP]);
-        node.answering().await;
-        for frame in round(Mac(tap.mac()), VIP) {
-            tap.send(&frame);
+        let node = AnnouncerNode::start().await;
+        node.claim_vips(&[VIP]);
+        node.wait_until_answering().await;
+        for frame in gratuitous_arp_frames(Mac(tap.mac()), VIP) {
+            tap.send_frame(&frame);
         }
-        sleep(SOON).await;
+        sleep(SHORT_DELAY).await;
         assert_eq!(node.status()[0].conflicts, 2);
-        let heard = tap.take();
-        let fights = heard.iter().filter(|(_, frame)| frame[28..32] != VIP);
+        let received = tap.take_frames();
+        let fights = received.iter().filter(|(_, frame)| frame[28..32] != VIP);
         assert_eq!(fights.count(), 0);
     });
 }
 
 #[test]
-fn unusable_interfaces_say_why() {
+fn loopback_enslaved_and_noarp_interfaces_are_skipped_with_a_reason() {
     let lan = Lan::new();
     lan.node.ip("link add br0 type bridge");
     lan.node.block_on(|| async {
-        let node = Node::start().await;
+        let node = AnnouncerNode::start().await;
         let snapshot = node.net.snapshot().await.unwrap();
         let lo = snapshot.link_named("lo").unwrap().index;
-        node.announcer.set_claims(claims(&[VIP], lo));
-        node.skipped(SkipReason::Loopback).await;
+        node.announcer.set_claims(claims_on_interface(&[VIP], lo));
+        node.wait_until_skipped(SkipReason::Loopback).await;
 
-        let mut program = Answering::start(&node).await;
-        let all = claims(&[VIP], node.eth0);
+        let mut responder = Responder::start(&node).await;
+        let all = claims_on_interface(&[VIP], node.eth0_index);
         let enslaved = SkipReason::Enslaved("br0".to_owned());
         for (change, reason, undo) in [
             ("master br0", enslaved, "nomaster"),
             ("arp off", SkipReason::NoArp, "arp on"),
         ] {
-            program.claim(&node, all.clone()).await;
-            node.answering().await;
+            responder.set_claims(&node, all.clone()).await;
+            node.wait_until_answering().await;
             lan.node.ip(&format!("link set eth0 {change}"));
-            node.skipped(reason).await;
-            program.claim(&node, all.clone()).await;
-            assert_eq!(lan.arping(VIP).await, "", "{change}");
+            node.wait_until_skipped(reason).await;
+            responder.set_claims(&node, all.clone()).await;
+            assert_eq!(lan.run_arping(VIP).await, "", "{change}");
             lan.node.ip(&format!("link set eth0 {undo}"));
         }
-        node.answering().await;
-        program.claim(&node, all).await;
-        assert_eq!(lan.arping(VIP).await, node.mac.to_string());
-        program.end();
+        node.wait_until_answering().await;
+        responder.set_claims(&node, all).await;
+        assert_eq!(lan.run_arping(VIP).await, node.mac.to_string());
+        responder.tear_down();
     });
 }

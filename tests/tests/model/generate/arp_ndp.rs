@@ -1,53 +1,54 @@
-//! Questions for the link addresses of what is claimed.
+//! Generates ARP requests and neighbour solicitations for VIPs.
 
 use std::net::{IpAddr, Ipv6Addr};
 
 use lb_common::Hook;
 
-use super::services::vips;
+use super::services::candidate_vips;
 use crate::{
-    common::frame::{Parts, seal},
+    common::frame::{FrameSpec, write_l4_checksum},
     loaded_program,
-    node::{self, find},
-    reference::arp_ndp::{CLAIMING, group},
+    node::{self, find_device},
+    reference::arp_ndp::{ANNOUNCING_INTERFACES, solicited_node_group},
     rng::Rng,
     scenario::Step,
-    wire::{ICMPV6, octets},
+    wire::{ICMPV6, ip_octets},
 };
 
-const CLIENT: [u8; 6] = [0x02, 0, 0, 0, 0, 0x01];
+const CLIENT_MAC: [u8; 6] = [0x02, 0, 0, 0, 0, 0x01];
 
-/// A question for an address that may be claimed, now and then with something wrong.
-pub(super) fn question(rng: &mut Rng) -> Step {
-    let device = if rng.percent(80) {
-        find(rng.pick(&CLAIMING))
+/// Generates an ARP request or neighbour solicitation for an address that may be a claimed VIP.
+/// Some of the frames are malformed.
+pub(super) fn random_arp_or_ndp_request(rng: &mut Rng) -> Step {
+    let device = if rng.percent_chance(80) {
+        find_device(rng.choose(&ANNOUNCING_INTERFACES))
     } else {
-        find(rng.pick(&["east", "side"]))
+        find_device(rng.choose(&["east", "side"]))
     };
-    let sender = match rng.below(12) {
+    let sender_mac = match rng.next_below(12) {
         0 => device.mac,
         1 => [0xff; 6],
         2 => [0; 6],
-        _ => CLIENT,
+        _ => CLIENT_MAC,
     };
-    let mut frame = if rng.percent(50) {
-        arp(rng, device, sender)
+    let mut frame = if rng.percent_chance(50) {
+        random_arp_frame(rng, device, sender_mac)
     } else {
-        ndp(rng, device, sender)
+        random_ndp_frame(rng, device, sender_mac)
     };
-    if rng.percent(30) {
-        let at = rng.below(frame.len());
-        frame[at] = rng.byte();
+    if rng.percent_chance(30) {
+        let offset = rng.next_below(frame.len());
+        frame[offset] = rng.next_u8();
     }
-    if rng.percent(10) {
-        let len = 14 + rng.below(frame.len() - 14);
+    if rng.percent_chance(10) {
+        let len = 14 + rng.next_below(frame.len() - 14);
         frame.truncate(len);
     }
-    if rng.percent(20) {
-        let len = rng.below(20);
-        frame.extend(rng.bytes(len));
+    if rng.percent_chance(20) {
+        let len = rng.next_below(20);
+        frame.extend(rng.random_bytes(len));
     }
-    let at_tc = rng.percent(10) && loaded_program::takes(Hook::TcIngress, &frame);
+    let at_tc = rng.percent_chance(10) && loaded_program::test_run_accepts(Hook::TcIngress, &frame);
     let hook = if at_tc { Hook::TcIngress } else { Hook::Xdp };
     Step::Packet {
         hook,
@@ -56,51 +57,57 @@ pub(super) fn question(rng: &mut Rng) -> Step {
     }
 }
 
-fn arp(rng: &mut Rng, device: &node::Device, sender: [u8; 6]) -> Vec<u8> {
-    let target = octets(rng.pick(&vips(false)));
-    let from = match rng.below(10) {
+fn random_arp_frame(rng: &mut Rng, device: &node::Device, sender_mac: [u8; 6]) -> Vec<u8> {
+    let target = ip_octets(rng.choose(&candidate_vips(false)));
+    let sender_ip = match rng.next_below(10) {
         0 => target.clone(),
         1 => vec![0; 4],
         _ => vec![192, 168, 56, 1],
     };
-    let to = rng.pick(&[[0xff; 6], [0xff; 6], device.mac, CLIENT]);
-    let operation = rng.pick(&[1, 1, 1, 1, 2]);
+    let dst_mac = rng.choose(&[[0xff; 6], [0xff; 6], device.mac, CLIENT_MAC]);
+    let operation = rng.choose(&[1, 1, 1, 1, 2]);
     [
-        &to[..],
-        &CLIENT,
+        &dst_mac[..],
+        &CLIENT_MAC,
         &[8, 6, 0, 1, 8, 0, 6, 4, 0, operation],
-        &sender,
-        &from,
+        &sender_mac,
+        &sender_ip,
         &[0; 6],
         &target,
     ]
     .concat()
 }
 
-fn ndp(rng: &mut Rng, device: &node::Device, sender: [u8; 6]) -> Vec<u8> {
-    let IpAddr::V6(target) = rng.pick(&vips(true)) else {
+fn random_ndp_frame(rng: &mut Rng, device: &node::Device, sender_mac: [u8; 6]) -> Vec<u8> {
+    let IpAddr::V6(target) = rng.choose(&candidate_vips(true)) else {
         return Vec::from([0; 14]);
     };
     let client: Ipv6Addr = "fd00::1".parse().expect("an address");
-    let src = rng.pick(&[client, client, client, Ipv6Addr::UNSPECIFIED, target]);
-    let dst = rng.pick(&[group(target), group(target), target, client]);
+    let src = rng.choose(&[client, client, client, Ipv6Addr::UNSPECIFIED, target]);
+    let dst = rng.choose(&[
+        solicited_node_group(target),
+        solicited_node_group(target),
+        target,
+        client,
+    ]);
     let [.., a, b, c] = target.octets();
-    let to = rng.pick(&[[0x33, 0x33, 0xff, a, b, c], device.mac, [0xff; 6]]);
-    let mut message = vec![rng.pick(&[135, 135, 135, 135, 136]), 0, 0, 0, 0, 0, 0, 0];
+    let dst_mac = rng.choose(&[[0x33, 0x33, 0xff, a, b, c], device.mac, [0xff; 6]]);
+    let mut message = vec![rng.choose(&[135, 135, 135, 135, 136]), 0, 0, 0, 0, 0, 0, 0];
     message.extend(target.octets());
-    // Mostly without one where there is no address yet.
-    for _ in 0..rng.pick(&[0, 0, 0, 1, 2]) {
+    // Add up to two nonce options. The source link-layer address option that follows is usually
+    // omitted if the source address is unspecified.
+    for _ in 0..rng.choose(&[0, 0, 0, 1, 2]) {
         message.extend([14, 1, 1, 2, 3, 4, 5, 6]);
     }
-    if rng.percent(if src.is_unspecified() { 20 } else { 90 }) {
+    if rng.percent_chance(if src.is_unspecified() { 20 } else { 90 }) {
         message.extend([1, 1]);
-        message.extend(sender);
+        message.extend(sender_mac);
     }
-    let stations = [to, CLIENT];
-    let mut frame = Parts::new(stations, src.into(), dst.into());
-    frame.protocol = ICMPV6;
-    frame.ttl = rng.pick(&[255, 255, 255, 255, 255, 254]);
-    seal(src.into(), dst.into(), ICMPV6, &mut message);
-    frame.message = message;
-    frame.frame()
+    let macs = [dst_mac, CLIENT_MAC];
+    let mut spec = FrameSpec::new(macs, src.into(), dst.into());
+    spec.protocol = ICMPV6;
+    spec.ttl = rng.choose(&[255, 255, 255, 255, 255, 254]);
+    write_l4_checksum(src.into(), dst.into(), ICMPV6, &mut message);
+    spec.ip_payload = message;
+    spec.build_frame()
 }

@@ -1,19 +1,24 @@
-//! Messages with right lengths and checksums.
+//! Builds transport and ICMP messages with correct lengths and checksums.
 
 use std::net::IpAddr;
 
 use crate::{
-    common::frame::seal,
+    common::frame::write_l4_checksum,
     rng::Rng,
-    wire::{ICMP, ICMPV6, SCTP, TCP, Tuple, UDP, put16},
+    wire::{ICMP, ICMPV6, SCTP, TCP, Tuple, UDP, write_be16},
 };
 
-/// A transport header with a payload. `flags` are TCP's.
-pub(super) fn transport(tuple: &Tuple, flags: u8, payload: &[u8], rng: &mut Rng) -> Vec<u8> {
+/// Builds a transport header followed by `payload`. `flags` applies only to TCP.
+pub(super) fn build_transport_message(
+    tuple: &Tuple,
+    flags: u8,
+    payload: &[u8],
+    rng: &mut Rng,
+) -> Vec<u8> {
     let mut bytes = match tuple.protocol {
         TCP => {
-            let options = rng.pick(&[0, 0, 0, 4, 12, 20, 40]);
-            let mut header = rng.bytes(20);
+            let options = rng.choose(&[0, 0, 0, 4, 12, 20, 40]);
+            let mut header = rng.random_bytes(20);
             header[12] = (5 + options as u8 / 4) << 4;
             header[13] = flags;
             header.resize(20 + options, 1);
@@ -21,26 +26,33 @@ pub(super) fn transport(tuple: &Tuple, flags: u8, payload: &[u8], rng: &mut Rng)
         }
         UDP => {
             let mut header = vec![0; 8];
-            put16(&mut header, 4, 8 + payload.len() as u16);
+            write_be16(&mut header, 4, 8 + payload.len() as u16);
             header
         }
-        SCTP => rng.bytes(12),
-        _ => rng.bytes(8),
+        SCTP => rng.random_bytes(12),
+        _ => rng.random_bytes(8),
     };
-    put16(&mut bytes, 0, tuple.sport);
-    put16(&mut bytes, 2, tuple.dport);
+    write_be16(&mut bytes, 0, tuple.sport);
+    write_be16(&mut bytes, 2, tuple.dport);
     bytes.extend(payload);
-    if tuple.protocol != UDP || !rng.percent(15) {
-        seal(tuple.src, tuple.dst, tuple.protocol, &mut bytes);
+    if tuple.protocol != UDP || !rng.percent_chance(15) {
+        write_l4_checksum(tuple.src, tuple.dst, tuple.protocol, &mut bytes);
     }
     bytes
 }
 
-/// A message of the control protocol of an address's family.
-pub(super) fn icmp(src: IpAddr, dst: IpAddr, kind: u8, code: u8, rest: &[u8]) -> (u8, Vec<u8>) {
-    let mut bytes = vec![kind, code, 0, 0];
-    bytes.extend(rest);
+/// Builds an ICMP or ICMPv6 message, depending on the address family. Returns its IP protocol
+/// number and its bytes.
+pub(super) fn build_icmp_message(
+    src: IpAddr,
+    dst: IpAddr,
+    icmp_type: u8,
+    code: u8,
+    body: &[u8],
+) -> (u8, Vec<u8>) {
+    let mut bytes = vec![icmp_type, code, 0, 0];
+    bytes.extend(body);
     let protocol = if src.is_ipv6() { ICMPV6 } else { ICMP };
-    seal(src, dst, protocol, &mut bytes);
+    write_l4_checksum(src, dst, protocol, &mut bytes);
     (protocol, bytes)
 }

@@ -1,36 +1,43 @@
-//! ICMP errors about packets of flows.
+//! Generates ICMP errors that quote packets of load-balanced flows.
 
 use super::{
-    Generator,
-    build::{self, transport},
-    packets::{Draft, flags, inbound, outbound, payload, to_backend},
-    services::{client, towards},
+    ScenarioGenerator,
+    build::{self, build_transport_message},
+    packets::{
+        PacketDraft, inbound_draft, outbound_draft, random_client_to_backend_tuple, random_payload,
+        random_tcp_flags,
+    },
+    services::{choose_client, interface_towards},
 };
 use crate::{
-    common::frame::{Parts, Piece},
-    node::{self, find, host_of},
-    reference::State,
+    common::frame::{FragmentSpec, FrameSpec},
+    node::{self, find_device, host_in_subnet},
+    reference::ModelState,
     wire::Tuple,
 };
 
-/// What an error is about: a packet of a frontend to a client, or one that a backend was sent.
-fn about(generator: &mut Generator, state: &State) -> Option<Tuple> {
-    if !state.replies.is_empty() && generator.rng.percent(55) {
+/// Chooses the tuple that an ICMP error quotes: a reply from a frontend to a client, or a request
+/// to a backend.
+fn choose_quoted_tuple(generator: &mut ScenarioGenerator, state: &ModelState) -> Option<Tuple> {
+    if !state.replies.is_empty() && generator.rng.percent_chance(55) {
         let rng = &mut generator.rng;
-        let (key, reply) = state.replies.iter().nth(rng.below(state.replies.len()))?;
-        return Some(match rng.percent(50) {
-            true => reply.flow.reversed(),
+        let (key, reply) = state
+            .replies
+            .iter()
+            .nth(rng.next_below(state.replies.len()))?;
+        return Some(match rng.percent_chance(50) {
+            true => reply.client_tuple.reversed(),
             false => key.reversed(),
         });
     }
-    if generator.rng.percent(35) {
-        return to_backend(generator, false);
+    if generator.rng.percent_chance(35) {
+        return random_client_to_backend_tuple(generator, false);
     }
     let rng = &mut generator.rng;
     let services = &generator.services;
-    let service = services.get(rng.below(services.len().max(1)))?;
-    let frontend = rng.pick(&service.frontends);
-    let (dst, dport) = client(rng, &generator.clients, frontend.is_ipv6());
+    let service = services.get(rng.next_below(services.len().max(1)))?;
+    let frontend = rng.choose(&service.frontends);
+    let (dst, dport) = choose_client(rng, &generator.clients, frontend.is_ipv6());
     Some(Tuple {
         src: frontend.ip(),
         sport: frontend.port(),
@@ -40,54 +47,58 @@ fn about(generator: &mut Generator, state: &State) -> Option<Tuple> {
     })
 }
 
-/// An ICMP error about a packet of a flow that there is, or that may go without a record.
-pub(super) fn error(generator: &mut Generator, state: &State) -> Option<Draft> {
-    let quoted = about(generator, state)?;
+/// Generates an ICMP error about a packet of a tracked flow or of a possible stateless flow.
+pub(super) fn random_icmp_error(
+    generator: &mut ScenarioGenerator,
+    state: &ModelState,
+) -> Option<PacketDraft> {
+    let quoted = choose_quoted_tuple(generator, state)?;
     let rng = &mut generator.rng;
     let v6 = quoted.dst.is_ipv6();
-    let router = match rng.below(4) {
-        0 => host_of(find("uplink"), 1, v6),
-        1 => host_of(find("uplink"), 250, v6),
+    let router = match rng.next_below(4) {
+        0 => host_in_subnet(find_device("uplink"), 1, v6),
+        1 => host_in_subnet(find_device("uplink"), 250, v6),
         _ => quoted.dst,
     };
-    let mut draft = if node::is_pod(quoted.dst) || rng.percent(5) {
-        outbound(find("uplink"), router, quoted.src)
+    let mut draft = if node::is_local_pod(quoted.dst) || rng.percent_chance(5) {
+        outbound_draft(find_device("uplink"), router, quoted.src)
     } else {
-        inbound(rng, towards(quoted.dst), router, quoted.src)
+        inbound_draft(rng, interface_towards(quoted.dst), router, quoted.src)
     };
-    let mut inner = Parts::new([[0; 6]; 2], quoted.src, quoted.dst);
+    let mut inner = FrameSpec::new([[0; 6]; 2], quoted.src, quoted.dst);
     inner.protocol = quoted.protocol;
-    let bytes = payload(rng);
-    let flags = flags(rng);
-    inner.message = transport(&quoted, flags, &bytes, rng);
-    if rng.percent(10) {
-        inner.options = vec![1; 4 * rng.below(11)];
+    let bytes = random_payload(rng);
+    let flags = random_tcp_flags(rng);
+    inner.ip_payload = build_transport_message(&quoted, flags, &bytes, rng);
+    if rng.percent_chance(10) {
+        inner.ipv4_options = vec![1; 4 * rng.next_below(11)];
     }
-    if rng.percent(8) {
-        inner.fragment = Some(Piece {
+    if rng.percent_chance(8) {
+        inner.fragment = Some(FragmentSpec {
             id: 7,
-            offset: rng.pick(&[0, 0, 185]),
-            more: true,
+            offset: rng.choose(&[0, 0, 185]),
+            more_fragments: true,
         });
     }
-    if rng.percent(5) {
-        inner.extensions.push((60, 8));
+    if rng.percent_chance(5) {
+        inner.ipv6_extensions.push((60, 8));
     }
-    let mut quote = inner.packet();
+    let mut quote = inner.build_ip_packet();
     let headers = if v6 { 40 } else { 20 };
-    match rng.below(4) {
+    match rng.next_below(4) {
         0 => quote.truncate(headers + 8),
-        1 => quote.truncate(headers + rng.below(40)),
+        1 => quote.truncate(headers + rng.next_below(40)),
         _ => {}
     }
-    let (kind, code) = if v6 {
-        rng.pick(&[(1, 4), (2, 0), (3, 0), (4, 1), (5, 0)])
+    let (icmp_type, code) = if v6 {
+        rng.choose(&[(1, 4), (2, 0), (3, 0), (4, 1), (5, 0)])
     } else {
-        rng.pick(&[(3, 3), (3, 4), (3, 1), (11, 0), (12, 0), (4, 0), (5, 1)])
+        rng.choose(&[(3, 3), (3, 4), (3, 1), (11, 0), (12, 0), (4, 0), (5, 1)])
     };
-    let mut rest = vec![0, 0, 5, 0];
-    rest.extend(quote);
-    let (src, dst) = (draft.parts.src, draft.parts.dst);
-    (draft.parts.protocol, draft.parts.message) = build::icmp(src, dst, kind, code, &rest);
+    let mut body = vec![0, 0, 5, 0];
+    body.extend(quote);
+    let (src, dst) = (draft.spec.src, draft.spec.dst);
+    (draft.spec.protocol, draft.spec.ip_payload) =
+        build::build_icmp_message(src, dst, icmp_type, code, &body);
     Some(draft)
 }

@@ -1,4 +1,5 @@
-//! Random scenes: services, and packets that mostly concern them.
+//! Generates random scenarios: a set of services, and packets that are mostly addressed to those
+//! services.
 
 mod arp_ndp;
 mod build;
@@ -9,58 +10,58 @@ mod packets;
 mod services;
 
 use crate::{
-    reference::State,
+    reference::ModelState,
     rng::Rng,
     scenario::{Service, Step},
 };
 
-/// What packets of a scene are drawn from.
-pub(crate) struct Generator {
+/// Generates the steps of one random scenario from a pool of services, clients and fragment IDs.
+pub(crate) struct ScenarioGenerator {
     rng: Rng,
     services: Vec<Service>,
-    /// Recent clients with their ports, so that flows go on.
+    /// A small pool of client addresses and ports, so that many packets belong to existing flows.
     clients: Vec<(std::net::IpAddr, u16)>,
-    /// Identifications of recent fragments.
-    ids: Vec<u32>,
+    /// The IP identification values of recent fragments.
+    fragment_ids: Vec<u32>,
 }
 
-impl Generator {
+impl ScenarioGenerator {
     pub(crate) fn new(mut rng: Rng) -> Self {
-        let services = services::services(&mut rng);
-        let clients = services::clients(&mut rng);
+        let services = services::random_services(&mut rng);
+        let clients = services::random_clients(&mut rng);
         Self {
-            ids: (0..3).map(|_| rng.next() as u32).collect(),
+            fragment_ids: (0..3).map(|_| rng.next_u64() as u32).collect(),
             rng,
             services,
             clients,
         }
     }
 
-    /// How many steps the scene has.
-    pub(crate) fn length(&mut self) -> usize {
-        50 + self.rng.below(350)
+    /// Chooses a random number of steps for the scenario.
+    pub(crate) fn choose_step_count(&mut self) -> usize {
+        50 + self.rng.next_below(350)
     }
 
-    /// The services that the scene begins with.
-    pub(crate) fn first(&self) -> Step {
-        Step::Services(self.services.clone())
+    /// Returns the scenario's first step, which configures the initial services.
+    pub(crate) fn first_step(&self) -> Step {
+        Step::SetServices(self.services.clone())
     }
 
-    /// The next step, given what both sides remember by now.
-    pub(crate) fn next(&mut self, state: &State) -> Step {
-        match self.rng.below(300) {
+    /// Generates the next step. The model's state is used to aim packets at existing flows.
+    pub(crate) fn next_step(&mut self, state: &ModelState) -> Step {
+        match self.rng.next_below(300) {
             0..=4 => {
-                services::change(&mut self.rng, &mut self.services);
-                return Step::Services(self.services.clone());
+                services::change_services_randomly(&mut self.rng, &mut self.services);
+                return Step::SetServices(self.services.clone());
             }
-            5..=7 => return Step::Window,
-            8..=11 => return Step::Scan,
-            12..=13 => return Step::TakeOver,
+            5..=7 => return Step::EndDrainWindow,
+            8..=11 => return Step::ScanFlowTable,
+            12..=13 => return Step::TakeOverVips,
             _ => {}
         }
-        if self.rng.percent(4) {
-            return arp_ndp::question(&mut self.rng);
+        if self.rng.percent_chance(4) {
+            return arp_ndp::random_arp_or_ndp_request(&mut self.rng);
         }
-        packets::packet(self, state)
+        packets::random_packet(self, state)
     }
 }

@@ -1,71 +1,75 @@
-//! Packets: of clients and backends, errors about them, pings, and others.
+//! Generates random packets: client requests, backend replies, ICMP errors, pings and unrelated
+//! traffic.
 
 use std::net::IpAddr;
 
 use lb_common::Hook;
 
 use super::{
-    Generator,
-    build::{self, transport},
-    decorate::decorate,
+    ScenarioGenerator,
+    build::{self, build_transport_message},
+    decorate::randomise_headers,
     errors,
-    mutate::mutate,
-    services::{client, towards, vips},
+    mutate::corrupt_frame,
+    services::{candidate_vips, choose_client, interface_towards},
 };
 use crate::{
     common::{
-        frame::Parts,
-        node::{PEERS, neighbour_mac},
+        frame::FrameSpec,
+        node::{PEER_NODES, neighbour_mac},
     },
     loaded_program,
-    node::{self, Device, find, host_of},
-    reference::State,
+    node::{self, Device, find_device, host_in_subnet},
+    reference::ModelState,
     rng::Rng,
     scenario::Step,
     wire::{ACK, FIN, PSH, RST, SCTP, SYN, TCP, Tuple, UDP},
 };
 
-/// Bytes of the shortest frame that the kernel takes for a test run.
-pub(super) const LEAST: usize = 14;
-/// Bytes of the longest frame, such that an answer's headers fit an MTU of 1,500 on top.
-const MOST: usize = 1_440;
+/// The length in bytes of the shortest frame that BPF_PROG_TEST_RUN accepts.
+pub(super) const MIN_FRAME_LEN: usize = 14;
+/// The maximum length in bytes of a generated frame. It leaves room for the headers of an ICMP
+/// error within an MTU of 1,500.
+const MAX_FRAME_LEN: usize = 1_440;
 
-/// A station on the LAN, whichever.
-const STATION: [u8; 6] = [0x02, 0, 0, 0, 0, 0x01];
+/// The MAC address of an arbitrary other host on the LAN.
+const LAN_HOST_MAC: [u8; 6] = [0x02, 0, 0, 0, 0, 0x01];
 
-/// A packet on its way to a hook.
-pub(super) struct Draft {
+/// A packet under construction, with the hook and interface at which it will be injected.
+pub(super) struct PacketDraft {
     hook: Hook,
     device: &'static Device,
-    pub(super) parts: Parts,
+    pub(super) spec: FrameSpec,
 }
 
-pub(super) fn packet(generator: &mut Generator, state: &State) -> Step {
-    let draft = match generator.rng.below(100) {
-        0..=42 => request(generator, state),
-        43..=52 => reply(generator, state),
-        53..=62 => unrecorded(generator),
-        63..=66 => direct(generator, state),
-        67..=82 => errors::error(generator, state),
-        83..=86 => ping(generator),
-        _ => other(generator),
+pub(super) fn random_packet(generator: &mut ScenarioGenerator, state: &ModelState) -> Step {
+    let draft = match generator.rng.next_below(100) {
+        0..=42 => random_request(generator, state),
+        43..=52 => random_tracked_reply(generator, state),
+        53..=62 => random_untracked_reply(generator),
+        63..=66 => random_pod_ip_packet(generator, state),
+        67..=82 => errors::random_icmp_error(generator, state),
+        83..=86 => random_ping(generator),
+        _ => random_unrelated_packet(generator),
     };
-    let mut draft = draft.unwrap_or_else(|| other(generator).expect("always one"));
+    let mut draft = draft.unwrap_or_else(|| {
+        random_unrelated_packet(generator).expect("unrelated traffic can always be generated")
+    });
     let rng = &mut generator.rng;
-    decorate(rng, &mut draft.parts, &mut generator.ids);
-    let mut frame = draft.parts.frame();
-    frame.truncate(MOST);
-    match rng.below(200) {
+    randomise_headers(rng, &mut draft.spec, &mut generator.fragment_ids);
+    let mut frame = draft.spec.build_frame();
+    frame.truncate(MAX_FRAME_LEN);
+    match rng.next_below(200) {
         0 => frame[12..14].copy_from_slice(&[0x08, 0x06]),
         1 => {
-            let len = LEAST + rng.below(100);
-            frame = rng.bytes(len);
+            let len = MIN_FRAME_LEN + rng.next_below(100);
+            frame = rng.random_bytes(len);
         }
-        2..=40 => mutate(rng, &mut frame),
+        2..=40 => corrupt_frame(rng, &mut frame),
         _ => {}
     }
     Step::Packet {
-        hook: if loaded_program::takes(draft.hook, &frame) {
+        hook: if loaded_program::test_run_accepts(draft.hook, &frame) {
             draft.hook
         } else {
             Hook::Xdp
@@ -75,57 +79,64 @@ pub(super) fn packet(generator: &mut Generator, state: &State) -> Step {
     }
 }
 
-/// A packet to an interface, addressed to it.
-pub(super) fn inbound(rng: &mut Rng, device: &'static Device, src: IpAddr, dst: IpAddr) -> Draft {
-    let device = if rng.percent(8) {
-        find(rng.pick(&["uplink", "east", "slow", "narrow", "still", "side", "pods"]))
+/// Starts a packet that arrives at XDP or TC ingress. It usually arrives on `device` and is usually
+/// addressed to the MAC address of the interface.
+pub(super) fn inbound_draft(
+    rng: &mut Rng,
+    device: &'static Device,
+    src: IpAddr,
+    dst: IpAddr,
+) -> PacketDraft {
+    let device = if rng.percent_chance(8) {
+        find_device(rng.choose(&["uplink", "east", "slow", "narrow", "still", "side", "pods"]))
     } else {
         device
     };
-    let to = match rng.below(40) {
+    let dst_mac = match rng.next_below(40) {
         0 => [0xff; 6],
-        1 => STATION,
+        1 => LAN_HOST_MAC,
         _ => device.mac,
     };
-    let hook = rng.pick(&[
+    let hook = rng.choose(&[
         Hook::Xdp,
         Hook::Xdp,
         Hook::Xdp,
         Hook::TcIngress,
         Hook::TcIngress,
     ]);
-    Draft {
+    PacketDraft {
         hook,
         device,
-        parts: Parts::new([to, station(rng)], src, dst),
+        spec: FrameSpec::new([dst_mac, random_source_mac(rng)], src, dst),
     }
 }
 
-/// Who a frame says that it is from: mostly anybody, else a peer by its own address, or one
-/// that hands it over or gives it back.
-fn station(rng: &mut Rng) -> [u8; 6] {
-    match rng.below(20) {
-        0..=2 => [0x6e, 0x61, 0x72, 0, 0, rng.byte()],
+/// Chooses a source MAC address. Most frames come from an ordinary host. The others come from a
+/// peer's real MAC address, or carry the marker for DSR or for forwarding to a VIP's previous
+/// owner.
+fn random_source_mac(rng: &mut Rng) -> [u8; 6] {
+    match rng.next_below(20) {
+        0..=2 => [0x6e, 0x61, 0x72, 0, 0, rng.next_u8()],
         3 => {
-            let (_, device, n) = rng.pick(&PEERS);
-            neighbour_mac(find(device), n)
+            let (_, device, n) = rng.choose(&PEER_NODES);
+            neighbour_mac(find_device(device), n)
         }
-        4 => [0x6e, 0x61, rng.pick(&[0x73, 0x74]), 0, 0, rng.byte()],
-        5 => [0x6e, 0x61, rng.byte(), 0, 0, 1],
-        _ => STATION,
+        4 => [0x6e, 0x61, rng.choose(&[0x73, 0x74]), 0, 0, rng.next_u8()],
+        5 => [0x6e, 0x61, rng.next_u8(), 0, 0, 1],
+        _ => LAN_HOST_MAC,
     }
 }
 
-pub(super) fn outbound(device: &'static Device, src: IpAddr, dst: IpAddr) -> Draft {
-    Draft {
+pub(super) fn outbound_draft(device: &'static Device, src: IpAddr, dst: IpAddr) -> PacketDraft {
+    PacketDraft {
         hook: Hook::TcEgress,
         device,
-        parts: Parts::new([STATION, device.mac], src, dst),
+        spec: FrameSpec::new([LAN_HOST_MAC, device.mac], src, dst),
     }
 }
 
-pub(super) fn flags(rng: &mut Rng) -> u8 {
-    match rng.below(20) {
+pub(super) fn random_tcp_flags(rng: &mut Rng) -> u8 {
+    match rng.next_below(20) {
         0..=8 => SYN,
         9..=12 => ACK,
         13 => ACK | PSH,
@@ -134,37 +145,37 @@ pub(super) fn flags(rng: &mut Rng) -> u8 {
         16 => RST | ACK,
         17 => SYN | ACK,
         18 => 0,
-        _ => rng.byte(),
+        _ => rng.next_u8(),
     }
 }
 
-pub(super) fn payload(rng: &mut Rng) -> Vec<u8> {
-    let len = match rng.below(20) {
+pub(super) fn random_payload(rng: &mut Rng) -> Vec<u8> {
+    let len = match rng.next_below(20) {
         0..=9 => 0,
-        10..=15 => rng.below(12),
-        16 | 17 => 1_150 + rng.below(200),
-        _ => rng.below(200),
+        10..=15 => rng.next_below(12),
+        16 | 17 => 1_150 + rng.next_below(200),
+        _ => rng.next_below(200),
     };
-    rng.bytes(len)
+    rng.random_bytes(len)
 }
 
-fn carry(rng: &mut Rng, draft: &mut Draft, tuple: &Tuple, flags: u8) {
-    let payload = payload(rng);
-    draft.parts.protocol = tuple.protocol;
-    draft.parts.message = transport(tuple, flags, &payload, rng);
+fn add_transport_message(rng: &mut Rng, draft: &mut PacketDraft, tuple: &Tuple, flags: u8) {
+    let payload = random_payload(rng);
+    draft.spec.protocol = tuple.protocol;
+    draft.spec.ip_payload = build_transport_message(tuple, flags, &payload, rng);
 }
 
-/// A client's packet to a frontend, or of a flow that there is.
-fn request(generator: &mut Generator, state: &State) -> Option<Draft> {
+/// Generates a client's packet, either for an existing flow or to a random frontend.
+fn random_request(generator: &mut ScenarioGenerator, state: &ModelState) -> Option<PacketDraft> {
     let rng = &mut generator.rng;
-    let tuple = if !state.flows.is_empty() && rng.percent(45) {
-        *state.flows.keys().nth(rng.below(state.flows.len()))?
+    let tuple = if !state.flows.is_empty() && rng.percent_chance(45) {
+        *state.flows.keys().nth(rng.next_below(state.flows.len()))?
     } else {
         let service = &generator
             .services
-            .get(rng.below(generator.services.len().max(1)))?;
-        let frontend = rng.pick(&service.frontends);
-        let (src, sport) = client(rng, &generator.clients, frontend.is_ipv6());
+            .get(rng.next_below(generator.services.len().max(1)))?;
+        let frontend = rng.choose(&service.frontends);
+        let (src, sport) = choose_client(rng, &generator.clients, frontend.is_ipv6());
         Tuple {
             src,
             sport,
@@ -173,55 +184,65 @@ fn request(generator: &mut Generator, state: &State) -> Option<Draft> {
             protocol: service.protocol,
         }
     };
-    let mut draft = inbound(rng, find("uplink"), tuple.src, tuple.dst);
-    let flags = flags(rng);
-    carry(rng, &mut draft, &tuple, flags);
+    let mut draft = inbound_draft(rng, find_device("uplink"), tuple.src, tuple.dst);
+    let flags = random_tcp_flags(rng);
+    add_transport_message(rng, &mut draft, &tuple, flags);
     Some(draft)
 }
 
-/// A backend's packet of a flow that there is.
-fn reply(generator: &mut Generator, state: &State) -> Option<Draft> {
+/// Generates a backend's reply for a flow that has a reply entry.
+fn random_tracked_reply(
+    generator: &mut ScenarioGenerator,
+    state: &ModelState,
+) -> Option<PacketDraft> {
     let rng = &mut generator.rng;
     if state.replies.is_empty() {
         return None;
     }
-    let mut tuple = *state.replies.keys().nth(rng.below(state.replies.len()))?;
-    if rng.percent(5) {
+    let mut tuple = *state
+        .replies
+        .keys()
+        .nth(rng.next_below(state.replies.len()))?;
+    if rng.percent_chance(5) {
         tuple.sport ^= 1;
     }
-    let local = node::is_pod(tuple.src) || node::is_host(tuple.src);
-    let mut draft = if local != rng.percent(4) {
-        outbound(towards(tuple.dst), tuple.src, tuple.dst)
+    let local = node::is_local_pod(tuple.src) || node::is_host_address(tuple.src);
+    let mut draft = if local != rng.percent_chance(4) {
+        outbound_draft(interface_towards(tuple.dst), tuple.src, tuple.dst)
     } else {
-        inbound(rng, towards(tuple.src), tuple.src, tuple.dst)
+        inbound_draft(rng, interface_towards(tuple.src), tuple.src, tuple.dst)
     };
-    let flags = match rng.below(10) {
+    let flags = match rng.next_below(10) {
         0..=2 => SYN | ACK,
         3..=6 => ACK,
         7 => FIN | ACK,
-        _ => flags(rng),
+        _ => random_tcp_flags(rng),
     };
-    carry(rng, &mut draft, &tuple, flags);
+    add_transport_message(rng, &mut draft, &tuple, flags);
     Some(draft)
 }
 
-/// A packet of a client to a backend of some service, as the backend sees it without `nat`.
-pub(super) fn to_backend(generator: &mut Generator, local: bool) -> Option<Tuple> {
+/// Chooses a tuple from a client to a backend's own address, as the backend sees it without SNAT.
+/// `local_only` restricts the choice to backends on this node.
+pub(super) fn random_client_to_backend_tuple(
+    generator: &mut ScenarioGenerator,
+    local_only: bool,
+) -> Option<Tuple> {
     let rng = &mut generator.rng;
     let services = generator.services.iter();
-    let here = |ip| node::is_pod(ip) || node::is_host(ip);
+    let is_local = |ip| node::is_local_pod(ip) || node::is_host_address(ip);
     let backends = services.flat_map(|service| {
         let addrs = service.backends.iter().map(|backend| backend.addr);
         addrs.map(|addr| (addr, service.protocol))
     });
-    let fitting: Vec<_> = backends
-        .filter(|(addr, _)| !local || here(addr.ip()))
+    let candidates: Vec<_> = backends
+        .filter(|(addr, _)| !local_only || is_local(addr.ip()))
         .collect();
-    if fitting.is_empty() {
+    if candidates.is_empty() {
         return None;
     }
-    let (addr, protocol) = rng.pick(&fitting);
-    let (src, sport) = client(rng, &generator.clients, addr.is_ipv6());
+    let (addr, protocol) = rng.choose(&candidates);
+    let (src, sport) = choose_client(rng, &generator.clients, addr.is_ipv6());
     Some(Tuple {
         src,
         sport,
@@ -231,74 +252,80 @@ pub(super) fn to_backend(generator: &mut Generator, local: bool) -> Option<Tuple
     })
 }
 
-/// What a local backend sends from the port that it serves, whoever asked.
-fn unrecorded(generator: &mut Generator) -> Option<Draft> {
-    let tuple = to_backend(generator, true)?.reversed();
+/// Generates a packet from a local backend's service port to a random client, whether or not that
+/// client has a flow.
+fn random_untracked_reply(generator: &mut ScenarioGenerator) -> Option<PacketDraft> {
+    let tuple = random_client_to_backend_tuple(generator, true)?.reversed();
     let rng = &mut generator.rng;
-    let mut draft = outbound(towards(tuple.dst), tuple.src, tuple.dst);
-    let flags = match rng.below(12) {
+    let mut draft = outbound_draft(interface_towards(tuple.dst), tuple.src, tuple.dst);
+    let flags = match rng.next_below(12) {
         0..=2 => SYN | ACK,
         3..=7 => ACK,
         8 => SYN,
-        _ => flags(rng),
+        _ => random_tcp_flags(rng),
     };
-    carry(rng, &mut draft, &tuple, flags);
+    add_transport_message(rng, &mut draft, &tuple, flags);
     Some(draft)
 }
 
-/// A client's packet to a local backend's own address, and to others that were noted.
-fn direct(generator: &mut Generator, state: &State) -> Option<Draft> {
-    let tuple = if !state.direct.is_empty() && generator.rng.percent(30) {
-        let at = generator.rng.below(state.direct.len());
-        state.direct.keys().nth(at)?.reversed()
+/// Generates a client's packet to a local backend's own IP address, sometimes on a connection that
+/// is already tracked.
+fn random_pod_ip_packet(
+    generator: &mut ScenarioGenerator,
+    state: &ModelState,
+) -> Option<PacketDraft> {
+    let tuple = if !state.pod_ip_connections.is_empty() && generator.rng.percent_chance(30) {
+        let index = generator.rng.next_below(state.pod_ip_connections.len());
+        state.pod_ip_connections.keys().nth(index)?.reversed()
     } else {
-        to_backend(generator, true)?
+        random_client_to_backend_tuple(generator, true)?
     };
     let rng = &mut generator.rng;
-    let mut draft = inbound(rng, towards(tuple.src), tuple.src, tuple.dst);
-    let flags = flags(rng);
-    carry(rng, &mut draft, &tuple, flags);
+    let mut draft = inbound_draft(rng, interface_towards(tuple.src), tuple.src, tuple.dst);
+    let flags = random_tcp_flags(rng);
+    add_transport_message(rng, &mut draft, &tuple, flags);
     Some(draft)
 }
 
-fn ping(generator: &mut Generator) -> Option<Draft> {
+fn random_ping(generator: &mut ScenarioGenerator) -> Option<PacketDraft> {
     let rng = &mut generator.rng;
-    let (src, _) = rng.pick(&generator.clients);
+    let (src, _) = rng.choose(&generator.clients);
     let v6 = src.is_ipv6();
-    let dst = rng.pick(&vips(v6));
-    let mut draft = inbound(rng, find("uplink"), src, dst);
-    let kind = if v6 {
-        rng.pick(&[128, 128, 128, 129, 135])
+    let dst = rng.choose(&candidate_vips(v6));
+    let mut draft = inbound_draft(rng, find_device("uplink"), src, dst);
+    let icmp_type = if v6 {
+        rng.choose(&[128, 128, 128, 129, 135])
     } else {
-        rng.pick(&[8, 8, 8, 0, 13])
+        rng.choose(&[8, 8, 8, 0, 13])
     };
-    let len = 4 + rng.below(60);
-    let rest = rng.bytes(len);
-    (draft.parts.protocol, draft.parts.message) = build::icmp(src, dst, kind, 0, &rest);
+    let len = 4 + rng.next_below(60);
+    let body = rng.random_bytes(len);
+    (draft.spec.protocol, draft.spec.ip_payload) =
+        build::build_icmp_message(src, dst, icmp_type, 0, &body);
     Some(draft)
 }
 
-/// What is for no service: other ports, protocols and addresses, and what pods send of
-/// their own accord.
-fn other(generator: &mut Generator) -> Option<Draft> {
+/// Generates a packet that usually matches no service: another port, protocol or address, or
+/// traffic that a pod originates.
+fn random_unrelated_packet(generator: &mut ScenarioGenerator) -> Option<PacketDraft> {
     let rng = &mut generator.rng;
-    let (src, sport) = rng.pick(&generator.clients);
+    let (src, sport) = rng.choose(&generator.clients);
     let v6 = src.is_ipv6();
-    let uplink = find("uplink");
-    let pod = host_of(find("pods"), 2 + rng.below(3) as u8, v6);
-    let dst = match rng.below(8) {
-        0 => host_of(uplink, 102, v6),
+    let uplink = find_device("uplink");
+    let pod = host_in_subnet(find_device("pods"), 2 + rng.next_below(3) as u8, v6);
+    let dst = match rng.next_below(8) {
+        0 => host_in_subnet(uplink, 102, v6),
         1 => pod,
-        _ => rng.pick(&vips(v6)),
+        _ => rng.choose(&candidate_vips(v6)),
     };
     let tuple = Tuple {
         src,
         sport,
         dst,
-        dport: rng.pick(&[80, 53, 8080, 22, 65_520, 65_535]),
-        protocol: rng.pick(&[TCP, TCP, UDP, SCTP, 47, 51, 59]),
+        dport: rng.choose(&[80, 53, 8080, 22, 65_520, 65_535]),
+        protocol: rng.choose(&[TCP, TCP, UDP, SCTP, 47, 51, 59]),
     };
-    let (tuple, mut draft) = if rng.percent(25) {
+    let (tuple, mut draft) = if rng.percent_chance(25) {
         let tuple = Tuple {
             src: pod,
             sport: 3000,
@@ -306,11 +333,14 @@ fn other(generator: &mut Generator) -> Option<Draft> {
             dport: sport,
             ..tuple
         };
-        (tuple, outbound(towards(src), tuple.src, tuple.dst))
+        (
+            tuple,
+            outbound_draft(interface_towards(src), tuple.src, tuple.dst),
+        )
     } else {
-        (tuple, inbound(rng, uplink, tuple.src, tuple.dst))
+        (tuple, inbound_draft(rng, uplink, tuple.src, tuple.dst))
     };
-    let flags = flags(rng);
-    carry(rng, &mut draft, &tuple, flags);
+    let flags = random_tcp_flags(rng);
+    add_transport_message(rng, &mut draft, &tuple, flags);
     Some(draft)
 }

@@ -1,4 +1,4 @@
-//! Services, backends and clients.
+//! Generates random services, backends and clients.
 
 use std::{
     collections::BTreeSet,
@@ -8,45 +8,50 @@ use std::{
 use lb_common::Algorithm;
 
 use crate::{
-    node::{self, find, host_of},
+    node::{self, find_device, host_in_subnet},
     rng::Rng,
-    scenario::{Backend, Service, Share},
+    scenario::{Backend, BackendState, Service},
     wire::{SCTP, TCP, UDP},
 };
 
-const PORTS: [u16; 3] = [80, 53, 8080];
+const FRONTEND_PORTS: [u16; 3] = [80, 53, 8080];
 
-/// Addresses that services have: two that are nobody else's, and the host's own.
-pub(super) fn vips(v6: bool) -> [IpAddr; 4] {
-    let uplink = find("uplink");
-    let own: IpAddr = if v6 {
-        uplink.v6.into()
+/// Returns the addresses that frontends may use: two dedicated VIPs and two of the host's own
+/// addresses.
+pub(super) fn candidate_vips(v6: bool) -> [IpAddr; 4] {
+    let uplink = find_device("uplink");
+    let uplink_addr: IpAddr = if v6 {
+        uplink.ipv6_addr.into()
     } else {
-        uplink.v4.into()
+        uplink.ipv4_addr.into()
     };
-    let other = find("east");
-    let eastern = if v6 { other.v6.into() } else { other.v4.into() };
+    let east = find_device("east");
+    let east_addr = if v6 {
+        east.ipv6_addr.into()
+    } else {
+        east.ipv4_addr.into()
+    };
     [
-        host_of(uplink, 11, v6),
-        host_of(uplink, 12, v6),
-        own,
-        eastern,
+        host_in_subnet(uplink, 11, v6),
+        host_in_subnet(uplink, 12, v6),
+        uplink_addr,
+        east_addr,
     ]
 }
 
-/// One to five services without a frontend in common.
-pub(super) fn services(rng: &mut Rng) -> Vec<Service> {
-    let mut taken = BTreeSet::new();
+/// Generates one to five services. No two of them share a frontend.
+pub(super) fn random_services(rng: &mut Rng) -> Vec<Service> {
+    let mut used_frontends = BTreeSet::new();
     let mut services = Vec::new();
-    for _ in 0..1 + rng.below(5) {
-        let v6 = rng.percent(40);
-        let protocol = rng.pick(&[TCP, TCP, TCP, UDP, UDP, SCTP]);
-        let vips = vips(v6);
+    for _ in 0..1 + rng.next_below(5) {
+        let v6 = rng.percent_chance(40);
+        let protocol = rng.choose(&[TCP, TCP, TCP, UDP, UDP, SCTP]);
+        let vips = candidate_vips(v6);
         let mut frontends = Vec::new();
-        for _ in 0..1 + rng.below(3) {
-            let vip = vips[rng.pick(&[0, 0, 0, 1, 2, 3])];
-            let port = rng.pick(&PORTS);
-            if taken.insert((vip, port, protocol)) {
+        for _ in 0..1 + rng.next_below(3) {
+            let vip = vips[rng.choose(&[0, 0, 0, 1, 2, 3])];
+            let port = rng.choose(&FRONTEND_PORTS);
+            if used_frontends.insert((vip, port, protocol)) {
                 frontends.push(SocketAddr::new(vip, port));
             }
         }
@@ -54,143 +59,163 @@ pub(super) fn services(rng: &mut Rng) -> Vec<Service> {
             continue;
         };
         if protocol == SCTP {
-            // Its ports are not rewritten.
+            // SCTP ports are not rewritten, so all frontends must use the backends' port.
             frontends.retain(|frontend| frontend.port() == first.port());
         }
         let mut service = Service {
-            algorithm: rng.pick(&[Algorithm::RoundRobin, Algorithm::Maglev, Algorithm::Maglev]),
+            algorithm: rng.choose(&[Algorithm::RoundRobin, Algorithm::Maglev, Algorithm::Maglev]),
             protocol,
             frontends,
-            sticky: rng.percent(20).then_some(600),
-            dsr: rng.percent(40),
-            sources: sources(rng, v6),
+            affinity_seconds: rng.percent_chance(20).then_some(600),
+            uses_dsr: rng.percent_chance(40),
+            source_ranges: random_source_ranges(rng, v6),
             backends: Vec::new(),
         };
-        for _ in 0..rng.pick(&[0, 1, 1, 2, 2, 3, 4, 5]) {
-            add_backend(rng, &mut service);
+        for _ in 0..rng.choose(&[0, 1, 1, 2, 2, 3, 4, 5]) {
+            add_random_backend(rng, &mut service);
         }
         services.push(service);
     }
     services
 }
 
-/// For most services none: everybody may use them.
-fn sources(rng: &mut Rng, v6: bool) -> Vec<(IpAddr, u8)> {
-    if rng.percent(85) {
+/// Generates the allowed source ranges of a service. Most services get an empty list, which allows
+/// every client.
+fn random_source_ranges(rng: &mut Rng, v6: bool) -> Vec<(IpAddr, u8)> {
+    if rng.percent_chance(85) {
         return Vec::new();
     }
-    let host = host_of(find("uplink"), 1, v6);
-    let net = |name: &str| host_of(find(name), 0, v6);
-    let (all, some) = if v6 { (128, 64) } else { (32, 24) };
-    rng.pick(&[
-        vec![(host, all)],
-        vec![(net("uplink"), some), (net("pods"), some)],
-        vec![(net("east"), some), (net("uplink"), all - 6)],
+    let host = host_in_subnet(find_device("uplink"), 1, v6);
+    let subnet = |name: &str| host_in_subnet(find_device(name), 0, v6);
+    let (host_len, subnet_len) = if v6 { (128, 64) } else { (32, 24) };
+    rng.choose(&[
+        vec![(host, host_len)],
+        vec![(subnet("uplink"), subnet_len), (subnet("pods"), subnet_len)],
+        vec![
+            (subnet("east"), subnet_len),
+            (subnet("uplink"), host_len - 6),
+        ],
     ])
 }
 
-fn add_backend(rng: &mut Rng, service: &mut Service) {
+fn add_random_backend(rng: &mut Rng, service: &mut Service) {
     let v6 = service.frontends[0].is_ipv6();
-    let at = |name: &str, n: u8| host_of(find(name), n, v6);
-    let pod = 2 + rng.below(3) as u8;
-    let ip = match rng.below(30) {
-        0..=12 => at("pods", pod),
-        13..=19 => at("uplink", 102),
-        20..=21 => at("uplink", 103),
-        22..=23 => at("east", 9),
-        24 => at("slow", 9),
-        25..=26 => at("narrow", 9),
-        27 => at("side", 9),
-        28 => vips(v6)[2],
+    let host_on = |name: &str, n: u8| host_in_subnet(find_device(name), n, v6);
+    let pod = 2 + rng.next_below(3) as u8;
+    let ip = match rng.next_below(30) {
+        0..=12 => host_on("pods", pod),
+        13..=19 => host_on("uplink", 102),
+        20..=21 => host_on("uplink", 103),
+        22..=23 => host_on("east", 9),
+        24 => host_on("slow", 9),
+        25..=26 => host_on("narrow", 9),
+        27 => host_on("side", 9),
+        28 => candidate_vips(v6)[2],
         _ if v6 => IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, 9]),
         _ => IpAddr::from([203, 0, 113, 9]),
     };
     let port = if service.protocol == SCTP {
         service.frontends[0].port()
     } else {
-        rng.pick(&[3000, 3000, 3001])
+        rng.choose(&[3000, 3000, 3001])
     };
     let addr = SocketAddr::new(ip, port);
     if service.backends.iter().any(|backend| backend.addr == addr) {
         return;
     }
-    let [one, two, three, none] = [1, 2, 3, 0].map(Share::Weight);
-    let share = rng.pick(&[one, one, one, two, three, none, Share::Drain, Share::Failed]);
-    service.backends.push(Backend { addr, share });
+    let [one, two, three, zero] = [1, 2, 3, 0].map(BackendState::Weight);
+    let share = rng.choose(&[
+        one,
+        one,
+        one,
+        two,
+        three,
+        zero,
+        BackendState::Draining,
+        BackendState::Unhealthy,
+    ]);
+    service.backends.push(Backend { addr, state: share });
 }
 
-/// An endpoint goes, comes, or changes what it takes; now and then a service gets another table,
-/// or goes.
-pub(super) fn change(rng: &mut Rng, services: &mut Vec<Service>) {
-    if services.is_empty() || rng.percent(10) {
-        *services = self::services(rng);
+/// Makes one random change: adds or removes a backend, changes weights or health, switches a
+/// service's algorithm, deletes a service, or replaces all services.
+pub(super) fn change_services_randomly(rng: &mut Rng, services: &mut Vec<Service>) {
+    if services.is_empty() || rng.percent_chance(10) {
+        *services = random_services(rng);
         return;
     }
-    // Mostly one whose flows may go without records.
-    let mut at = rng.below(services.len());
-    if services[at].algorithm == Algorithm::RoundRobin {
-        at = rng.below(services.len());
+    // Prefer a Maglev service, because only those have stateless flows.
+    let mut index = rng.next_below(services.len());
+    if services[index].algorithm == Algorithm::RoundRobin {
+        index = rng.next_below(services.len());
     }
-    let service = &mut services[at];
-    match rng.below(9) {
+    let service = &mut services[index];
+    match rng.next_below(9) {
         0 | 1 if !service.backends.is_empty() => {
-            let gone = rng.below(service.backends.len());
-            service.backends.remove(gone);
+            let removed = rng.next_below(service.backends.len());
+            service.backends.remove(removed);
         }
         2 if !service.backends.is_empty() => {
-            let drained = rng.below(service.backends.len());
-            let [none, two] = [0, 2].map(Share::Weight);
-            service.backends[drained].share = rng.pick(&[Share::Drain, Share::Failed, none, two]);
+            let drained = rng.next_below(service.backends.len());
+            let [zero, two] = [0, 2].map(BackendState::Weight);
+            service.backends[drained].state =
+                rng.choose(&[BackendState::Draining, BackendState::Unhealthy, zero, two]);
         }
         3 => {
-            services.remove(at);
+            services.remove(index);
         }
         4 | 5 => {
-            service.algorithm = match service.algorithm.hashes() {
+            service.algorithm = match service.algorithm.is_hash_based() {
                 true => Algorithm::RoundRobin,
                 false => Algorithm::Maglev,
             };
         }
-        // What it takes is nothing at all.
-        6 if rng.percent(50) => {
-            let [none, failed] = [Share::Weight(0), Share::Failed];
+        // Leave the service without any backend that accepts new flows.
+        6 if rng.percent_chance(50) => {
+            let [zero, failed] = [BackendState::Weight(0), BackendState::Unhealthy];
             for backend in &mut service.backends {
-                backend.share = rng.pick(&[none, none, failed]);
+                backend.state = rng.choose(&[zero, zero, failed]);
             }
         }
-        _ => add_backend(rng, service),
+        _ => add_random_backend(rng, service),
     }
 }
 
-/// Clients with their ports: near, behind no neighbour that is known, far, and a pod.
-pub(super) fn clients(rng: &mut Rng) -> Vec<(IpAddr, u16)> {
+/// Generates client addresses and ports: on-link hosts with and without a neighbour entry, an
+/// unroutable remote host, a local pod, and invalid source addresses.
+pub(super) fn random_clients(rng: &mut Rng) -> Vec<(IpAddr, u16)> {
     let mut clients = Vec::new();
     for v6 in [false, true] {
         for _ in 0..4 {
-            let ip = match rng.below(20) {
-                0..=9 => host_of(find("uplink"), 1, v6),
-                10..=14 => host_of(find("uplink"), 2, v6),
-                15 => host_of(find("uplink"), 50, v6),
-                16 => host_of(find("east"), 9, v6),
-                17 => host_of(find("pods"), 7, v6),
+            let ip = match rng.next_below(20) {
+                0..=9 => host_in_subnet(find_device("uplink"), 1, v6),
+                10..=14 => host_in_subnet(find_device("uplink"), 2, v6),
+                15 => host_in_subnet(find_device("uplink"), 50, v6),
+                16 => host_in_subnet(find_device("east"), 9, v6),
+                17 => host_in_subnet(find_device("pods"), 7, v6),
                 18 if v6 => IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, 1]),
                 18 => IpAddr::from([198, 51, 100, 1]),
-                _ => nobody(rng, v6),
+                _ => random_invalid_source(rng, v6),
             };
-            // One such port now and then is among those that few clients use.
-            let first = if rng.percent(10) { 1_024 } else { 40_000 };
-            clients.push((ip, first + rng.below(3) as u16));
+            // Occasionally use a port below the usual ephemeral range.
+            let first_port = if rng.percent_chance(10) {
+                1_024
+            } else {
+                40_000
+            };
+            clients.push((ip, first_port + rng.next_below(3) as u16));
         }
     }
     clients
 }
 
-/// An address that nothing may be sent to.
-fn nobody(rng: &mut Rng, v6: bool) -> IpAddr {
+/// Chooses a multicast, broadcast, loopback or other special address that is not a valid client
+/// address.
+fn random_invalid_source(rng: &mut Rng, v6: bool) -> IpAddr {
     let text = if v6 {
-        rng.pick(&["ff02::1", "::", "::1", "fe80::1", "fd00::"])
+        rng.choose(&["ff02::1", "::", "::1", "fe80::1", "fd00::"])
     } else {
-        rng.pick(&[
+        rng.choose(&[
             "224.0.0.5",
             "255.255.255.255",
             "0.0.0.0",
@@ -201,24 +226,24 @@ fn nobody(rng: &mut Rng, v6: bool) -> IpAddr {
     text.parse().expect("an address")
 }
 
-/// A client of a family with its port.
-pub(super) fn client(rng: &mut Rng, clients: &[(IpAddr, u16)], v6: bool) -> (IpAddr, u16) {
-    let mut fitting = clients.to_vec();
-    fitting.retain(|(ip, _)| ip.is_ipv6() == v6);
-    rng.pick(&fitting)
+/// Chooses a client address and port of the given address family.
+pub(super) fn choose_client(rng: &mut Rng, clients: &[(IpAddr, u16)], v6: bool) -> (IpAddr, u16) {
+    let mut candidates = clients.to_vec();
+    candidates.retain(|(ip, _)| ip.is_ipv6() == v6);
+    rng.choose(&candidates)
 }
 
-/// The interface that packets from an address come in by.
-pub(super) fn towards(ip: IpAddr) -> &'static node::Device {
+/// Returns the interface whose subnet contains `ip`, or the uplink if there is none.
+pub(super) fn interface_towards(ip: IpAddr) -> &'static node::Device {
     node::DEVICES
         .iter()
         .find(|device| {
             [false, true].into_iter().any(|v6| {
-                let octets = |ip| crate::wire::octets(ip);
-                let (net, host) = (octets(host_of(device, 0, v6)), octets(ip));
+                let octets = |ip| crate::wire::ip_octets(ip);
+                let (subnet, host) = (octets(host_in_subnet(device, 0, v6)), octets(ip));
                 let prefix = if v6 { 8 } else { 3 };
-                net.len() == host.len() && net[..prefix] == host[..prefix]
+                subnet.len() == host.len() && subnet[..prefix] == host[..prefix]
             })
         })
-        .unwrap_or_else(|| find("uplink"))
+        .unwrap_or_else(|| find_device("uplink"))
 }

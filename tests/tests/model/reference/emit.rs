@@ -1,96 +1,137 @@
-//! Plan → action and bytes.
+//! Converts a plan into the expected hook action and output frame.
 
 use std::net::IpAddr;
 
 use lb_common::{Hook, Verdict};
 
 use super::{
-    Act, Input, Plan, Stop, Way,
-    parse::{Body, Fragment, Packet},
-    rewrite::{self, Output},
+    EarlyExit, HookAction, Input, NextHop, Plan,
+    parse::{FragmentPosition, Packet, Payload},
+    rewrite::{self, ExpectedFrame},
 };
 use crate::wire::RST;
 
-/// Does to the frame what is planned.
-pub(super) fn carry_out(
+/// Applies `plan` to the frame and returns the hook action and the output bytes.
+pub(super) fn execute_plan(
     input: &Input<'_>,
     packet: &Packet,
     plan: Plan,
-    way_back: Option<Way>,
-) -> Result<(Act, Output), Stop> {
+    response_next_hop: Option<NextHop>,
+) -> Result<(HookAction, ExpectedFrame), EarlyExit> {
     let frame = input.frame;
     let xdp = input.hook == Hook::Xdp;
-    let back = if xdp { Act::SentBack } else { Act::SentOn };
-    let answer = |out: Output| match way_back {
-        Some(way) => dispatch(input, packet, out, way),
-        None => (back, out),
+    let bounce_action = if xdp {
+        HookAction::Tx
+    } else {
+        HookAction::Redirect
+    };
+    let send_response = |output: ExpectedFrame| match response_next_hop {
+        Some(next_hop) => transmit_frame(input, packet, output, next_hop),
+        None => (bounce_action, output),
     };
     Ok(match plan {
-        Plan::Deliver(to) => (Act::Pass, rewrite::rewrite(frame, packet, &to, packet.ttl)),
-        Plan::Send(to, way) => {
-            let out = rewrite::rewrite(frame, packet, &to, packet.ttl - 1);
-            dispatch(input, packet, out, way)
+        Plan::RewriteAndPass(translated) => (
+            HookAction::Pass,
+            rewrite::rewrite_packet(frame, packet, &translated, packet.ttl),
+        ),
+        Plan::RewriteAndForward(translated, next_hop) => {
+            let output = rewrite::rewrite_packet(frame, packet, &translated, packet.ttl - 1);
+            transmit_frame(input, packet, output, next_hop)
         }
-        Plan::HandOver(way) => as_it_is(input, packet, way, *b"nar"),
-        Plan::GiveBack(way) if input.returns() == 0 => as_it_is(input, packet, way, *b"nas"),
-        Plan::GiveBack(way) => as_it_is(input, packet, way, *b"nat"),
-        Plan::Translate(outer, quote, quoted, way) => {
-            let ttl = packet.ttl - u8::from(way.is_some());
-            let ends = (outer.src, outer.dst);
-            let out = rewrite::translate(frame, packet, ends, ttl, &quote, &quoted);
-            match way {
-                Some(way) => dispatch(input, packet, out, way),
-                None => (Act::Pass, out),
+        Plan::ForwardDsr(next_hop) => forward_with_marker(input, packet, next_hop, *b"nar"),
+        Plan::ForwardToPreviousOwner(next_hop) if input.previous_owner_hops() == 0 => {
+            forward_with_marker(input, packet, next_hop, *b"nas")
+        }
+        Plan::ForwardToPreviousOwner(next_hop) => {
+            forward_with_marker(input, packet, next_hop, *b"nat")
+        }
+        Plan::TranslateIcmpError(outer, quote, quoted, next_hop) => {
+            let ttl = packet.ttl - u8::from(next_hop.is_some());
+            let outer_addrs = (outer.src, outer.dst);
+            let output =
+                rewrite::translate_icmp_error(frame, packet, outer_addrs, ttl, &quote, &quoted);
+            match next_hop {
+                Some(next_hop) => transmit_frame(input, packet, output, next_hop),
+                None => (HookAction::Pass, output),
             }
         }
-        Plan::Echo => (back, rewrite::echo(frame, packet)),
-        Plan::Advertise(answer) => (back, Output::of(&answer)),
-        Plan::Reset => {
-            may_answer(packet)?;
-            answer(Output::of(&rewrite::reset(frame, packet)))
+        Plan::SendEchoReply => (bounce_action, rewrite::build_echo_reply(frame, packet)),
+        Plan::SendNeighbourAdvertisement(advertisement) => {
+            (bounce_action, ExpectedFrame::from_bytes(&advertisement))
         }
-        Plan::Unreachable => {
-            may_answer(packet)?;
-            let (kind, code) = if packet.v6 { (1, 4) } else { (3, 3) };
-            answer(Output::of(&rewrite::error(frame, packet, kind, code, 0)))
+        Plan::SendTcpReset => {
+            check_refusal_allowed(packet)?;
+            send_response(ExpectedFrame::from_bytes(&rewrite::build_tcp_reset(
+                frame, packet,
+            )))
         }
-        Plan::TooBig(mtu) => {
-            may_answer(packet)?;
-            let (kind, code) = if packet.v6 { (2, 0) } else { (3, 4) };
-            let error = rewrite::error(frame, packet, kind, code, mtu as u32);
-            answer(Output::of(&error))
+        Plan::SendPortUnreachable => {
+            check_refusal_allowed(packet)?;
+            let (icmp_type, code) = if packet.is_ipv6 { (1, 4) } else { (3, 3) };
+            send_response(ExpectedFrame::from_bytes(&rewrite::build_icmp_error(
+                frame, packet, icmp_type, code, 0,
+            )))
+        }
+        Plan::SendPacketTooBig(mtu) => {
+            check_refusal_allowed(packet)?;
+            let (icmp_type, code) = if packet.is_ipv6 { (2, 0) } else { (3, 4) };
+            let error = rewrite::build_icmp_error(frame, packet, icmp_type, code, mtu as u32);
+            send_response(ExpectedFrame::from_bytes(&error))
         }
     })
 }
 
-/// Sends the frame to another node, marked in its source address.
-fn as_it_is(input: &Input<'_>, packet: &Packet, way: Way, mark: [u8; 3]) -> (Act, Output) {
-    let (act, mut out) = dispatch(input, packet, Output::of(input.frame), way);
-    out.bytes[..6].copy_from_slice(&way.link);
-    out.bytes[6..9].copy_from_slice(&mark);
-    out.bytes[9..12].copy_from_slice(&way.device.mac[3..]);
-    (act, out)
+/// Forwards the unmodified IP packet to another node, with `marker` in the first three bytes of the
+/// source MAC address.
+fn forward_with_marker(
+    input: &Input<'_>,
+    packet: &Packet,
+    next_hop: NextHop,
+    marker: [u8; 3],
+) -> (HookAction, ExpectedFrame) {
+    let (action, mut output) = transmit_frame(
+        input,
+        packet,
+        ExpectedFrame::from_bytes(input.frame),
+        next_hop,
+    );
+    output.bytes[..6].copy_from_slice(&next_hop.mac);
+    output.bytes[6..9].copy_from_slice(&marker);
+    output.bytes[9..12].copy_from_slice(&next_hop.device.mac[3..]);
+    (action, output)
 }
 
-/// Sends the rewritten frame: XDP writes the link addresses itself, TC leaves those to
-/// the kernel and takes VLAN tags off.
-fn dispatch(input: &Input<'_>, packet: &Packet, mut out: Output, way: Way) -> (Act, Output) {
+/// Models the transmission of a rewritten frame. XDP writes the MAC addresses itself. TC leaves
+/// them to the kernel and strips the VLAN tags.
+fn transmit_frame(
+    input: &Input<'_>,
+    packet: &Packet,
+    mut output: ExpectedFrame,
+    next_hop: NextHop,
+) -> (HookAction, ExpectedFrame) {
     if input.hook == Hook::Xdp {
-        out.bytes[..6].copy_from_slice(&way.link);
-        out.bytes[6..12].copy_from_slice(&way.device.mac);
-        let back = way.device.name == input.device.name;
-        return (if back { Act::SentBack } else { Act::SentOn }, out);
+        output.bytes[..6].copy_from_slice(&next_hop.mac);
+        output.bytes[6..12].copy_from_slice(&next_hop.device.mac);
+        let same_interface = next_hop.device.name == input.device.name;
+        return (
+            if same_interface {
+                HookAction::Tx
+            } else {
+                HookAction::Redirect
+            },
+            output,
+        );
     }
-    let tags = packet.l3 - 14;
-    out.bytes.drain(12..12 + tags);
-    for at in &mut out.loose {
-        *at -= tags;
+    let tags_len = packet.l3_offset - 14;
+    output.bytes.drain(12..12 + tags_len);
+    for offset in &mut output.either_zero_offsets {
+        *offset -= tags_len;
     }
-    (Act::SentOn, out)
+    (HookAction::Redirect, output)
 }
 
-/// Whether an address may be a single host's elsewhere.
-pub(super) fn is_single(ip: IpAddr) -> bool {
+/// Returns whether `ip` can be the unicast address of another host.
+pub(super) fn is_remote_unicast(ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => {
             let first = ip.octets()[0];
@@ -100,15 +141,20 @@ pub(super) fn is_single(ip: IpAddr) -> bool {
     }
 }
 
-/// Whether a packet may be answered with RST or an ICMP error (RFC 1122 section 3.2.2):
-/// no RST, no later fragment, no error, nothing that comes from no single host. Nor is one with
-/// more than 128 bytes of network headers, which an answer could not quote.
-fn may_answer(packet: &Packet) -> Result<(), Stop> {
-    let single = is_single(packet.src);
-    let error = matches!(packet.body, Body::Error(_));
-    let reset = packet.flags() & RST != 0;
-    let later = packet.fragment == Fragment::Later;
-    if later || error || reset || !single || packet.l4 - packet.l3 > 128 {
+/// Checks that a packet may be answered with a RST or an ICMP error (RFC 1122 section 3.2.2). This
+/// excludes RSTs, non-first fragments, ICMP errors and packets from non-unicast sources. It also
+/// excludes packets with more than 128 bytes of IP headers, which a response could not quote.
+fn check_refusal_allowed(packet: &Packet) -> Result<(), EarlyExit> {
+    let is_unicast = is_remote_unicast(packet.src);
+    let error = matches!(packet.payload, Payload::IcmpError(_));
+    let reset = packet.tcp_flags() & RST != 0;
+    let is_later_fragment = packet.fragment == FragmentPosition::NonFirst;
+    if is_later_fragment
+        || error
+        || reset
+        || !is_unicast
+        || packet.l4_offset - packet.l3_offset > 128
+    {
         return Err(Verdict::RefusalSuppressed.into());
     }
     Ok(())

@@ -1,81 +1,84 @@
-//! What is remembered of flows, clients and fragments.
+//! The entries of the model's tables: flows, replies, pod IP connections, fragments and session
+//! affinity.
 
 use std::net::IpAddr;
 
 use crate::wire::{ACK, FIN, RST, SYN, Tuple};
 
-/// How long the ports of a fragmented packet are remembered, in ticks.
-pub(super) const FRAGMENT_TICKS: u32 = 30;
+/// The lifetime in ticks of the entry that stores a fragmented packet's ports.
+pub(super) const FRAGMENT_TIMEOUT_TICKS: u32 = 30;
 
-/// What has been seen of a connection.
+/// The connection tracking state of a flow, derived from the packets seen in each direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Seen {
+pub(crate) struct ConnectionState {
     pub(crate) replied: bool,
-    /// The client has sent more than what opens a connection, or than a datagram before any
-    /// answer.
-    pub(crate) confirmed: bool,
+    /// Whether the client has sent a TCP segment other than the initial SYN, or a datagram after
+    /// the first reply.
+    pub(crate) client_confirmed: bool,
     pub(crate) client_fin: bool,
     pub(crate) backend_fin: bool,
-    /// The last packet of that side was an RST.
+    /// Whether the client's most recent packet was a RST. `backend_rst` is the equivalent for the
+    /// backend.
     pub(crate) client_rst: bool,
     pub(crate) backend_rst: bool,
 }
 
-impl Seen {
-    pub(crate) fn after_client(mut self, flags: u8) -> Self {
+impl ConnectionState {
+    pub(crate) fn after_client_packet(mut self, flags: u8) -> Self {
         self.client_fin |= flags & FIN != 0;
         self.client_rst = flags & RST != 0;
-        self.confirmed |= goes_on(flags) && (flags != 0 || self.replied);
+        self.client_confirmed |= is_not_initial_syn(flags) && (flags != 0 || self.replied);
         self
     }
 
-    pub(crate) fn after_backend(mut self, flags: u8) -> Self {
+    pub(crate) fn after_backend_packet(mut self, flags: u8) -> Self {
         self.backend_fin |= flags & FIN != 0;
         self.backend_rst = flags & RST != 0;
         self.replied = true;
         self
     }
 
-    /// After a packet of a client whose answers go another way: whatever opens no
-    /// connection says that there are answers.
-    pub(crate) fn after_client_alone(mut self, flags: u8) -> Self {
-        self.replied |= goes_on(flags);
-        self.after_client(flags)
+    /// Returns the state after a client's packet on a flow whose replies are not tracked. Any
+    /// packet except an initial SYN implies that the backend has replied.
+    pub(crate) fn after_client_packet_one_way(mut self, flags: u8) -> Self {
+        self.replied |= is_not_initial_syn(flags);
+        self.after_client_packet(flags)
     }
 
-    /// Whether both sides have shown that they know of it.
-    pub(crate) fn assured(self) -> bool {
-        self.replied && self.confirmed
+    /// Returns whether the backend has replied and the client has sent a further packet, like
+    /// conntrack's ASSURED flag.
+    pub(crate) fn is_assured(self) -> bool {
+        self.replied && self.client_confirmed
     }
 
-    pub(crate) fn reset(self) -> bool {
+    pub(crate) fn is_reset(self) -> bool {
         self.client_rst || self.backend_rst
     }
 
-    pub(crate) fn closed(self) -> bool {
-        self.reset() || self.client_fin && self.backend_fin
+    pub(crate) fn is_closed(self) -> bool {
+        self.is_reset() || self.client_fin && self.backend_fin
     }
 
-    pub(crate) fn closing(self) -> bool {
-        self.reset() || self.client_fin || self.backend_fin
+    pub(crate) fn is_closing(self) -> bool {
+        self.is_reset() || self.client_fin || self.backend_fin
     }
 
-    /// How long such a flow may be silent, in ticks.
-    pub(crate) fn timeout(self, tcp: bool) -> u32 {
-        if !tcp {
+    /// Returns the idle timeout in ticks for a flow in this state.
+    pub(crate) fn idle_timeout_ticks(self, is_tcp: bool) -> u32 {
+        if !is_tcp {
             return if self.replied { 120 } else { 30 };
         }
-        if self.reset() {
+        if self.is_reset() {
             10
-        } else if self.closed() {
+        } else if self.is_closed() {
             60
-        } else if self.closing() {
-            if self.replied && self.confirmed {
+        } else if self.is_closing() {
+            if self.replied && self.client_confirmed {
                 3600
             } else {
                 120
             }
-        } else if self.replied && self.confirmed {
+        } else if self.replied && self.client_confirmed {
             86_400
         } else {
             60
@@ -83,75 +86,81 @@ impl Seen {
     }
 }
 
-/// Whether a packet opens no connection.
-fn goes_on(flags: u8) -> bool {
+/// Returns whether the TCP flags are anything other than an initial SYN.
+fn is_not_initial_syn(flags: u8) -> bool {
     flags & (SYN | ACK) != SYN
 }
 
-/// What makes room for a flow that wants its tuple, each as well as those before it.
+/// Selects the flows that may be evicted when a new flow needs their reply tuple. Each variant
+/// includes the previous ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Yields {
-    /// Nothing but what is over.
-    Nothing,
-    /// Connections that were closed by FIN.
+pub(crate) enum EvictPolicy {
+    /// Evicts only flows that have expired or were reset.
+    ExpiredOrReset,
+    /// Also evicts TCP connections that both sides have closed with a FIN.
     Closed,
-    /// Flows of which both sides do not yet know.
+    /// Also evicts flows that are not assured: the backend has not replied, or the client has sent
+    /// nothing further.
     Unassured,
 }
 
-/// A flow, by the client's packet.
+/// A flow entry, keyed by the client's tuple.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Flow {
-    pub(crate) backend: u32,
-    /// The source of a `nat` flow.
+    pub(crate) backend_id: u32,
+    /// The translated source address and port, if the flow uses SNAT.
     pub(crate) snat: Option<(IpAddr, u16)>,
-    pub(crate) seen: Seen,
-    /// The last tick in which it counts.
-    pub(crate) expires: u32,
+    pub(crate) state: ConnectionState,
+    /// The last tick in which the flow entry is valid.
+    pub(crate) expiry_tick: u32,
 }
 
-/// A connection that came by no frontend, by the backend's packet: as its client's tell.
+/// The entry of a connection that uses a backend's own address instead of a frontend. It is keyed
+/// by the backend's tuple and updated only from the packets of the side that opened the connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Direct {
-    pub(crate) seen: Seen,
-    /// The last tick in which it counts.
-    pub(crate) expires: u32,
+pub(crate) struct PodIpConnection {
+    pub(crate) state: ConnectionState,
+    /// The last tick in which the connection's entry is valid.
+    pub(crate) expiry_tick: u32,
 }
 
-/// Whose packets a backend's are, by the backend's packet.
+/// A reply entry: maps the tuple of a backend's packets to the flow that they belong to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Reply {
-    pub(crate) flow: Tuple,
-    pub(crate) backend: u32,
-    pub(crate) service: u32,
-    /// Until when further ones need not keep their flow fresh, of which 24 bits are stored.
-    pub(crate) fresh_until: u32,
+pub(crate) struct ReplyEntry {
+    pub(crate) client_tuple: Tuple,
+    pub(crate) backend_id: u32,
+    pub(crate) service_index: u32,
+    /// Until this tick, replies do not need to refresh the flow entry. Only the low 24 bits are
+    /// stored.
+    pub(crate) skip_refresh_until: u32,
 }
 
-impl Reply {
-    /// Where the next one does.
-    pub(crate) fn never(now: u32) -> u32 {
+impl ReplyEntry {
+    /// Returns a `skip_refresh_until` value in the past, which makes the next reply refresh the
+    /// flow entry.
+    pub(crate) fn expired_refresh_deadline(now: u32) -> u32 {
         now.wrapping_sub(2) & 0xff_ffff
     }
 
-    /// Whether another packet need not.
-    pub(crate) fn is_fresh(&self, now: u32) -> bool {
-        self.fresh_until.wrapping_sub(now) & 0xff_ffff <= 64
+    /// Returns whether a reply at tick `now` can skip refreshing the flow entry.
+    pub(crate) fn can_skip_refresh(&self, now: u32) -> bool {
+        self.skip_refresh_until.wrapping_sub(now) & 0xff_ffff <= 64
     }
 }
 
-/// The ports of a fragmented packet and the last tick in which they count, by its
-/// addresses and protocol, with the identification in place of the ports.
+/// The ports of a fragmented packet and the last tick in which they are valid. The key is the
+/// packet's addresses and protocol, with the IP identification in the port fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Note {
+pub(crate) struct FragmentPorts {
     pub(crate) sport: u16,
     pub(crate) dport: u16,
-    pub(crate) expires: u32,
+    pub(crate) expiry_tick: u32,
 }
 
-/// Where a client's next flow to a service goes, and the last tick in which that counts.
+/// A session affinity entry: the backend for a client's next flow to a service, and the last tick
+/// in which the entry is valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Last {
-    pub(crate) backend: u32,
-    pub(crate) expires: u32,
+pub(crate) struct AffinityEntry {
+    pub(crate) backend_id: u32,
+    pub(crate) expiry_tick: u32,
 }

@@ -1,86 +1,90 @@
-//! ICMP errors: which flow one is about, recorded or not.
+//! Models the translation of ICMP errors that quote a packet of a tracked or stateless flow.
 
 use lb_common::Verdict;
 
 use super::{
-    Decided, Input, Plan, State, Stop,
-    parse::{Packet, Quote},
-    routing::{hand_over, send},
-    slots::DIRECT,
+    Decision, EarlyExit, Input, ModelState, Plan,
+    parse::{Packet, QuotedPacket},
+    routing::{plan_dsr_forward, plan_nat_forward},
+    slots::POD_IP_BACKEND_ID,
 };
 use crate::wire::Tuple;
 
-/// Decides over an error about a packet of a flow; None where there is no such flow.
-pub(super) fn error(
-    state: &mut State,
+/// Decides how to translate an incoming ICMP error. Returns `None` if the quoted packet belongs to
+/// no flow.
+pub(super) fn decide_ingress_icmp_error(
+    state: &mut ModelState,
     input: &Input<'_>,
     packet: &Packet,
-    quote: Quote,
-) -> Result<Option<(Verdict, Plan)>, Stop> {
+    quote: QuotedPacket,
+) -> Result<Option<(Verdict, Plan)>, EarlyExit> {
     let key = quote.tuple.reversed();
     let mut outer = packet.tuple();
     let (verdict, quoted);
     if let Some(flow) = state.flows.get(&key) {
-        // About a reply: it goes to the backend that sent it.
-        if flow.backend == DIRECT {
+        // The error quotes a reply, so it goes to the backend that sent the reply.
+        if flow.backend_id == POD_IP_BACKEND_ID {
             let sport = flow.snat.map_or(key.sport, |(_, port)| port);
             quoted = Tuple { sport, ..key }.reversed();
-            let plan = Plan::Translate(outer, quote, quoted, None);
+            let plan = Plan::TranslateIcmpError(outer, quote, quoted, None);
             return Ok(Some((Verdict::ErrorLocal, plan)));
         }
-        let Some(backend) = state.backends.get(&flow.backend) else {
+        let Some(backend) = state.backends.get(&flow.backend_id) else {
             return Ok(None);
         };
-        quoted = state.towards(&key, backend, flow).reversed();
+        quoted = state.tuple_at_backend(&key, backend, flow).reversed();
         outer.dst = backend.addr.ip();
-        if backend.local {
-            let plan = Plan::Translate(outer, quote, quoted, None);
+        if backend.is_local {
+            let plan = Plan::TranslateIcmpError(outer, quote, quoted, None);
             return Ok(Some((Verdict::ErrorLocal, plan)));
         }
-        if input.is_handed() {
+        if input.is_dsr_from_peer() {
             return Err(Verdict::NotHere.into());
         }
-        if let Some(via) = backend.via.filter(|_| flow.snat.is_none()) {
-            return hand_over(input, packet, via, Verdict::ErrorDsr).map(Some);
+        if let Some(peer) = backend.dsr_peer.filter(|_| flow.snat.is_none()) {
+            return plan_dsr_forward(input, packet, peer, Verdict::ErrorDsr).map(Some);
         }
         outer.src = flow.snat.map_or(outer.src, |(addr, _)| addr);
         verdict = Verdict::ErrorNat;
     } else if let Some(reply) = state.replies.get(&key)
-        && !input.is_handed()
+        && !input.is_dsr_from_peer()
     {
-        // About a request: it goes to the client, from the VIP.
-        quoted = reply.flow;
+        // The error quotes a request, so it goes to the client with the VIP as its source.
+        quoted = reply.client_tuple;
         (outer.src, outer.dst) = (quoted.dst, quoted.src);
         verdict = Verdict::ErrorReply;
     } else {
-        return unrecorded(state, input, packet, quote);
+        return decide_stateless_icmp_error(state, input, packet, quote);
     }
-    Ok(Some(match send(input, packet, outer, verdict)? {
-        (verdict, Plan::Send(outer, way)) => {
-            (verdict, Plan::Translate(outer, quote, quoted, Some(way)))
-        }
-        other => other,
-    }))
+    Ok(Some(
+        match plan_nat_forward(input, packet, outer, verdict)? {
+            (verdict, Plan::RewriteAndForward(outer, next_hop)) => (
+                verdict,
+                Plan::TranslateIcmpError(outer, quote, quoted, Some(next_hop)),
+            ),
+            decision => decision,
+        },
+    ))
 }
 
-/// The same, where there is no record: it is about a reply to a client, of the backend that
-/// the slot says.
-fn unrecorded(
-    state: &mut State,
+/// Decides how to translate an ICMP error that quotes a reply of a stateless flow. The flow's slot
+/// identifies the backend.
+fn decide_stateless_icmp_error(
+    state: &mut ModelState,
     input: &Input<'_>,
     packet: &Packet,
-    quote: Quote,
-) -> Result<Option<(Verdict, Plan)>, Stop> {
+    quote: QuotedPacket,
+) -> Result<Option<(Verdict, Plan)>, EarlyExit> {
     let client = quote.tuple.reversed();
-    let Some(backend) = state.unrecorded(&client) else {
+    let Some(backend) = state.backend_of_stateless_flow(&client) else {
         return Ok(None);
     };
-    state.note("error without a record");
-    if let Some(via) = backend.via {
-        if input.is_handed() {
+    state.record_coverage("ICMP error for a stateless flow");
+    if let Some(peer) = backend.dsr_peer {
+        if input.is_dsr_from_peer() {
             return Err(Verdict::NotHere.into());
         }
-        return hand_over(input, packet, via, Verdict::ErrorDsr).map(Some);
+        return plan_dsr_forward(input, packet, peer, Verdict::ErrorDsr).map(Some);
     }
     let quoted = Tuple {
         src: backend.addr.ip(),
@@ -89,18 +93,24 @@ fn unrecorded(
     };
     let mut outer = packet.tuple();
     outer.dst = backend.addr.ip();
-    let plan = Plan::Translate(outer, quote, quoted, None);
+    let plan = Plan::TranslateIcmpError(outer, quote, quoted, None);
     Ok(Some((Verdict::ErrorLocal, plan)))
 }
 
-/// Decides over an error that leaves, about a client's packet to a local backend: it becomes
-/// the frontend's, about a packet to that.
-pub(super) fn leaving(state: &State, packet: &Packet, quote: Quote) -> Decided {
+/// Decides how to translate an outgoing ICMP error about a client's packet to a local backend. The
+/// frontend becomes both the error's source and the quoted destination.
+pub(super) fn decide_egress_icmp_error(
+    state: &ModelState,
+    packet: &Packet,
+    quote: QuotedPacket,
+) -> Decision {
     let key = quote.tuple.reversed();
     let quoted = match state.replies.get(&key) {
-        Some(reply) => reply.flow,
+        Some(reply) => reply.client_tuple,
         None => {
-            let (frontend, _) = state.restored(&key).ok_or(Verdict::NotOurs)?;
+            let (frontend, _) = state
+                .stateless_rev_nat_target(&key)
+                .ok_or(Verdict::NotOurs)?;
             Tuple {
                 dst: frontend.ip(),
                 dport: frontend.port(),
@@ -110,6 +120,6 @@ pub(super) fn leaving(state: &State, packet: &Packet, quote: Quote) -> Decided {
     };
     let mut outer = packet.tuple();
     outer.src = quoted.dst;
-    let plan = Plan::Translate(outer, quote, quoted, None);
+    let plan = Plan::TranslateIcmpError(outer, quote, quoted, None);
     Ok((Verdict::ErrorReply, plan))
 }

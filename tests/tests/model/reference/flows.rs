@@ -1,298 +1,339 @@
-//! Flows: which backend serves one, and whose a reply is.
+//! Models flow lookup: finds the backend for a client's packet and the flow for a backend's reply.
 
 use std::net::{IpAddr, SocketAddr};
 
 use lb_common::Verdict;
 
 use super::{
-    Choices, Decided, Input, Plan, Stop,
-    entries::{Flow, Reply, Seen},
-    fragments::remember,
-    parse::{Fragment, Packet},
-    refuse,
-    routing::{hand_over, routed, send, towards},
-    slots::{FORMER, Slot},
-    state::{Backend, Entry, State, is_dsr},
+    Decision, EarlyExit, Input, Plan, ProgramFlowLookup,
+    entries::{ConnectionState, Flow, ReplyEntry},
+    fragments::store_fragment_ports,
+    parse::{FragmentPosition, Packet},
+    plan_refusal,
+    routing::{peer_lookup_tuple, plan_dsr_forward, plan_nat_forward, route_or_verdict},
+    slots::{PREVIOUS_OWNER_ID, Slot},
+    state::{Backend, FrontendEntry, ModelState, is_dsr},
 };
 use crate::{
     node,
     wire::{FIN, RST, SYN, TCP, Tuple, UDP},
 };
 
-impl State {
-    /// The frontend that a packet is for.
-    pub(super) fn entry(&self, packet: &Packet) -> Option<Entry> {
-        let to = SocketAddr::new(packet.dst, packet.tuple().dport);
-        self.frontends.get(&(to, packet.protocol)).copied()
+impl ModelState {
+    /// Returns the frontend that matches the packet's destination address, port and protocol.
+    pub(super) fn lookup_frontend(&self, packet: &Packet) -> Option<FrontendEntry> {
+        let destination = SocketAddr::new(packet.dst, packet.tuple().dport);
+        self.frontends.get(&(destination, packet.protocol)).copied()
     }
 
-    /// The flow that a backend's packet belongs to, kept fresh.
-    pub(super) fn reply(&mut self, packet: &Packet, now: u32) -> Option<Reply> {
+    /// Looks up the reply entry for a backend's packet and refreshes the flow's state and expiry.
+    pub(super) fn lookup_and_refresh_reply(
+        &mut self,
+        packet: &Packet,
+        now: u32,
+    ) -> Option<ReplyEntry> {
         let reply = *self.replies.get(&packet.tuple())?;
-        let flags = packet.flags();
-        if flags & (SYN | FIN | RST) == 0 && reply.is_fresh(now) {
+        let flags = packet.tcp_flags();
+        if flags & (SYN | FIN | RST) == 0 && reply.can_skip_refresh(now) {
             return Some(reply);
         }
-        let flow = self.flows.get_mut(&reply.flow)?;
-        // A backend that opens a connection answers somebody who reached it directly,
-        // by a port that a flow had before: so is all that follows.
-        // By nat, only the flow has it.
-        let left = flow.seen.reset() || flow.seen.backend_fin || now > flow.expires;
-        if flags & SYN != 0 && left && flow.snat.is_none() {
+        let flow = self.flows.get_mut(&reply.client_tuple)?;
+        // A backend's SYN on a finished flow answers a client that connected to the backend's own
+        // address and reused the port. The reply entry is removed, so that this connection is not
+        // reverse-NATed. This cannot happen with SNAT, where only the flow uses the tuple.
+        let finished = flow.state.is_reset() || flow.state.backend_fin || now > flow.expiry_tick;
+        if flags & SYN != 0 && finished && flow.snat.is_none() {
             self.replies.remove(&packet.tuple());
             return None;
         }
-        flow.seen = flow.seen.after_backend(flags);
-        flow.expires = now + flow.seen.timeout(packet.protocol == TCP);
-        let fresh_until = match (flow.seen.closing(), packet.protocol == TCP) {
-            (true, _) => Reply::never(now),
+        flow.state = flow.state.after_backend_packet(flags);
+        flow.expiry_tick = now + flow.state.idle_timeout_ticks(packet.protocol == TCP);
+        let skip_refresh_until = match (flow.state.is_closing(), packet.protocol == TCP) {
+            (true, _) => ReplyEntry::expired_refresh_deadline(now),
             (false, true) => now + 64,
             (false, false) => now + 16,
         };
-        let fresh = Reply {
-            fresh_until: fresh_until & 0xff_ffff,
+        let refreshed = ReplyEntry {
+            skip_refresh_until: skip_refresh_until & 0xff_ffff,
             ..reply
         };
-        self.replies.insert(packet.tuple(), fresh);
+        self.replies.insert(packet.tuple(), refreshed);
         Some(reply)
     }
 
-    /// Decides over a client's packet to a service.
-    pub(super) fn request(
+    /// Decides the verdict and plan for a client's packet to a frontend.
+    pub(super) fn decide_request(
         &mut self,
         input: &Input<'_>,
         packet: &Packet,
-        entry: Entry,
-        choices: Choices<'_>,
-    ) -> Decided {
+        frontend: FrontendEntry,
+        program_flows: ProgramFlowLookup<'_>,
+    ) -> Decision {
         if packet.ttl <= 1 {
             return Err(Verdict::TtlExpired.into());
         }
         let tuple = packet.tuple();
-        let place = self.place(entry.service, &tuple);
-        let flow = if let Some(id) = self.alone(input, packet, entry, place)? {
-            let local = self.backends[&id].local;
-            self.note(if local {
-                "local, settled"
+        let hashed_slot = self.lookup_slot(frontend.service_index, &tuple);
+        let flow = if let Some(id) =
+            self.find_stateless_backend(input, packet, frontend, hashed_slot)?
+        {
+            let local = self.backends[&id].is_local;
+            self.record_coverage(if local {
+                "local backend, stateless slot"
             } else {
-                "dsr, settled"
+                "DSR backend, stateless slot"
             });
-            if packet.opens() {
-                self.count(entry.service, id, |count| count.flows += 1);
+            if packet.is_initial_syn() {
+                self.update_stats(frontend.service_index, id, |stats| stats.flows += 1);
             }
             Flow {
-                backend: id,
+                backend_id: id,
                 snat: None,
-                seen: Seen::default(),
-                expires: 0,
+                state: ConnectionState::default(),
+                expiry_tick: 0,
             }
         } else {
-            let known = self.known(input, packet);
-            if known.is_some() && place.is_some_and(Slot::is_looked_up) {
-                self.note("slot looked up, known by its record");
+            let lookup = self.lookup_and_refresh_flow(input, packet);
+            if lookup.is_some() && hashed_slot.is_some_and(Slot::may_have_stale_entries) {
+                self.record_coverage("flow entry found in a slot with stale entries");
             }
-            if let Some(Known::Live(flow)) = known {
-                return self.forward(input, packet, entry, &flow);
+            if let Some(FlowLookup::Active(flow)) = lookup {
+                return self.forward_to_backend(input, packet, frontend, &flow);
             }
-            if matches!(known, Some(Known::Orphan)) {
-                // A connection that lost its backend cannot go on elsewhere.
-                return Ok(refuse(packet));
+            if matches!(lookup, Some(FlowLookup::BackendRemoved)) {
+                // A TCP connection whose backend is gone cannot continue on another backend.
+                return Ok(plan_refusal(packet));
             }
-            let goes_on = packet.protocol == TCP && !packet.opens();
-            let taken_over = place.is_some_and(Slot::is_taken_over);
-            let there = known.is_some() || taken_over || place.is_none_or(Slot::knows_all);
-            if goes_on
-                && there
-                && let Some(decided) = give_back(input, packet)
+            let is_established = packet.protocol == TCP && !packet.is_initial_syn();
+            let taken_over = hashed_slot.is_some_and(Slot::is_taken_over);
+            let may_belong_to_previous_owner =
+                lookup.is_some() || taken_over || hashed_slot.is_none_or(Slot::tracks_all_flows);
+            if is_established
+                && may_belong_to_previous_owner
+                && let Some(decision) = forward_to_previous_owner(input, packet)
             {
-                let decided = decided?;
-                remember(self, packet, input.now);
-                if matches!(decided.1, Plan::GiveBack(_)) {
-                    self.left(packet, known.is_none() && taken_over, input.now);
+                let decision = decision?;
+                store_fragment_ports(self, packet, input.now);
+                if matches!(decision.1, Plan::ForwardToPreviousOwner(_)) {
+                    self.track_previous_owner_flow(
+                        packet,
+                        lookup.is_none() && taken_over,
+                        input.now,
+                    );
                 }
-                return Ok(decided);
+                return Ok(decision);
             }
-            if packet.fragment == Fragment::Later {
+            if packet.fragment == FragmentPosition::NonFirst {
                 return Err(Verdict::VipFragment.into());
             }
-            match self.begin(input, packet, entry, choices)? {
+            match self.start_flow(input, packet, frontend, program_flows)? {
                 Some(flow) => flow,
-                None => return Ok(refuse(packet)),
+                None => return Ok(plan_refusal(packet)),
             }
         };
-        self.forward(input, packet, entry, &flow)
+        self.forward_to_backend(input, packet, frontend, &flow)
     }
 
-    /// A packet of a connection that began at the node which had the VIP before has gone there;
-    /// `anew`: for the first time.
-    fn left(&mut self, packet: &Packet, anew: bool, now: u32) {
-        if !anew {
+    /// Creates a flow entry for a connection that was forwarded to the VIP's previous owner. Does
+    /// nothing unless `is_first_packet` is set.
+    fn track_previous_owner_flow(&mut self, packet: &Packet, is_first_packet: bool, now: u32) {
+        if !is_first_packet {
             return;
         }
-        self.note("began at the node before, recorded");
+        self.record_coverage("previous owner's flow: entry created");
         let mut flow = Flow {
-            backend: FORMER,
+            backend_id: PREVIOUS_OWNER_ID,
             snat: None,
-            seen: Seen::default().after_client_alone(packet.flags()),
-            expires: 0,
+            state: ConnectionState::default().after_client_packet_one_way(packet.tcp_flags()),
+            expiry_tick: 0,
         };
-        flow.expires = now + flow.seen.timeout(true);
-        self.replies.retain(|_, it| it.flow != packet.tuple());
+        flow.expiry_tick = now + flow.state.idle_timeout_ticks(true);
+        self.replies
+            .retain(|_, reply| reply.client_tuple != packet.tuple());
         self.flows.insert(packet.tuple(), flow);
     }
 
-    /// A packet goes where its flow does.
-    fn forward(
+    /// Plans the forwarding of a packet to its flow's backend (locally, by DSR or by NAT) and
+    /// updates the counters.
+    fn forward_to_backend(
         &mut self,
         input: &Input<'_>,
         packet: &Packet,
-        entry: Entry,
+        frontend: FrontendEntry,
         flow: &Flow,
-    ) -> Decided {
-        let backend = self.backends[&flow.backend];
-        let to = self.towards(&packet.tuple(), &backend, flow);
-        let decided = if backend.local {
-            (Verdict::ForwardLocal, Plan::Deliver(to))
-        } else if let Some(via) = backend.via.filter(|_| flow.snat.is_none()) {
-            hand_over(input, packet, via, Verdict::ForwardDsr)?
+    ) -> Decision {
+        let backend = self.backends[&flow.backend_id];
+        let translated = self.tuple_at_backend(&packet.tuple(), &backend, flow);
+        let decision = if backend.is_local {
+            (Verdict::ForwardLocal, Plan::RewriteAndPass(translated))
+        } else if let Some(peer) = backend.dsr_peer.filter(|_| flow.snat.is_none()) {
+            plan_dsr_forward(input, packet, peer, Verdict::ForwardDsr)?
         } else {
-            send(input, packet, to, Verdict::ForwardNat)?
+            plan_nat_forward(input, packet, translated, Verdict::ForwardNat)?
         };
-        remember(self, packet, input.now);
-        let bytes = packet.end as u64;
-        self.count(entry.service, flow.backend, |count| {
-            count.packets_in += 1;
-            count.bytes_in += bytes;
+        store_fragment_ports(self, packet, input.now);
+        let bytes = packet.end_offset as u64;
+        self.update_stats(frontend.service_index, flow.backend_id, |stats| {
+            stats.packets_in += 1;
+            stats.bytes_in += bytes;
         });
-        Ok(decided)
+        Ok(decision)
     }
 
-    /// The backend of a packet that goes on its way without a record, whether there is one or
-    /// not: all packets of its slot do.
-    fn alone(
+    /// Returns the backend if the packet can be forwarded statelessly, by its slot alone. A flow
+    /// entry for the packet is then ignored, unless it remaps the source port for a local backend.
+    fn find_stateless_backend(
         &mut self,
         input: &Input<'_>,
         packet: &Packet,
-        entry: Entry,
-        place: Option<Slot>,
-    ) -> Result<Option<u32>, Stop> {
-        let Some(id) = place.filter(|slot| slot.is_settled()).map(|it| it.current) else {
+        frontend: FrontendEntry,
+        hashed_slot: Option<Slot>,
+    ) -> Result<Option<u32>, EarlyExit> {
+        let Some(id) = hashed_slot
+            .filter(|slot| slot.is_stateless())
+            .map(|slot| slot.current_backend)
+        else {
             return Ok(None);
         };
         let Some(backend) = self.backends.get(&id).copied() else {
             return Ok(None);
         };
-        let alone = match backend.via {
-            // A connection that opens may meet what is left of an earlier one.
-            _ if backend.local => {
+        let is_stateless = match backend.dsr_peer {
+            // A SYN is not handled statelessly, because it may conflict with leftover state of an
+            // earlier connection.
+            _ if backend.is_local => {
                 let tuple = packet.tuple();
-                // Its record counts while its backend is there.
-                let known = self.flows.get(&tuple).filter(|it| it.snat.is_some());
-                let moved = known.is_some_and(|it| self.backends.contains_key(&it.backend));
-                !packet.opens() && self.is_restored(&backend, entry, &tuple) && !moved
+                // An entry that remaps the source port stays valid as long as its backend exists.
+                let remapped_flow = self.flows.get(&tuple).filter(|flow| flow.snat.is_some());
+                let has_remapped_port =
+                    remapped_flow.is_some_and(|flow| self.backends.contains_key(&flow.backend_id));
+                !packet.is_initial_syn()
+                    && self.check_stateless_rev_nat(&backend, frontend, &tuple)
+                    && !has_remapped_port
             }
-            Some(via) if !input.is_handed() => {
-                let here = comes_by(input, packet, via)?;
-                if here {
-                    self.note("dsr, settled, but from the backend's node");
+            Some(peer) if !input.is_dsr_from_peer() => {
+                let from_backend_node = is_from_peer_node(input, packet, peer)?;
+                if from_backend_node {
+                    self.record_coverage("stateless DSR slot, client on the backend's node");
                 }
-                !here
+                !from_backend_node
             }
             _ => false,
         };
-        Ok(alone.then_some(id))
+        Ok(is_stateless.then_some(id))
     }
 
-    /// Whether a local backend's replies to flows by a frontend are restored without a record.
-    fn is_restored(&mut self, backend: &Backend, entry: Entry, client: &Tuple) -> bool {
-        if !backend.restored {
-            self.note("local, settled, but not restored");
-        } else if entry.recorded {
-            self.note("local, settled, but by a recorded frontend");
+    /// Returns whether a local backend's replies to this client and frontend use stateless reverse
+    /// NAT, and records a coverage point if not.
+    fn check_stateless_rev_nat(
+        &mut self,
+        backend: &Backend,
+        frontend: FrontendEntry,
+        client: &Tuple,
+    ) -> bool {
+        if !backend.stateless_rev_nat {
+            self.record_coverage("stateless slot, stateless reverse NAT not enabled");
+        } else if frontend.needs_flow_entries {
+            self.record_coverage("stateless slot, frontend needs flow entries");
         }
-        backend.restores(entry, client)
+        backend.uses_stateless_rev_nat(frontend, client)
     }
 
-    /// The flow of a client's packet, kept fresh; none where one is to begin.
-    fn known(&mut self, input: &Input<'_>, packet: &Packet) -> Option<Known> {
+    /// Looks up and refreshes the flow entry of a client's packet. Returns `None` if the packet
+    /// must start a new flow.
+    fn lookup_and_refresh_flow(
+        &mut self,
+        input: &Input<'_>,
+        packet: &Packet,
+    ) -> Option<FlowLookup> {
         let tuple = packet.tuple();
         let tcp = packet.protocol == TCP;
         let mut flow = *self.flows.get(&tuple)?;
-        let anew = packet.opens() && flow.seen.closing();
-        if input.now > flow.expires || anew {
+        let reopens = packet.is_initial_syn() && flow.state.is_closing();
+        if input.now > flow.expiry_tick || reopens {
             return None;
         }
-        // Connections alone stay with a backend that does not answer.
-        let movable = packet.opens() || packet.protocol == UDP;
-        let keeps = |backend: &&Backend| backend.answers || !movable;
-        if flow.backend == FORMER && !packet.opens() {
-            self.note("began at the node before, known by its record");
-            flow.seen = flow.seen.after_client_alone(packet.flags());
-            flow.expires = input.now + flow.seen.timeout(tcp);
+        // UDP flows and TCP SYNs move away from an unhealthy backend. Established connections stay.
+        let movable = packet.is_initial_syn() || packet.protocol == UDP;
+        let keeps_flow = |backend: &&Backend| backend.is_healthy || !movable;
+        if flow.backend_id == PREVIOUS_OWNER_ID && !packet.is_initial_syn() {
+            self.record_coverage("previous owner's flow: entry found");
+            flow.state = flow.state.after_client_packet_one_way(packet.tcp_flags());
+            flow.expiry_tick = input.now + flow.state.idle_timeout_ticks(tcp);
             self.flows.insert(tuple, flow);
-            return Some(Known::Former);
+            return Some(FlowLookup::AtPreviousOwner);
         }
-        let Some(backend) = self.backends.get(&flow.backend).filter(keeps) else {
-            return (tcp && !packet.opens()).then_some(Known::Orphan);
+        let Some(backend) = self.backends.get(&flow.backend_id).filter(keeps_flow) else {
+            return (tcp && !packet.is_initial_syn()).then_some(FlowLookup::BackendRemoved);
         };
-        let here = !input.is_handed() || backend.local;
-        let entry = self
+        let is_usable = !input.is_dsr_from_peer() || backend.is_local;
+        let frontend = self
             .frontends
             .get(&(SocketAddr::new(tuple.dst, tuple.dport), tuple.protocol));
-        // Nobody sees which flow restored replies are of.
-        let restored = entry.is_some_and(|entry| backend.restores(*entry, &tuple));
-        let restored = restored && flow.snat.is_none();
-        flow.seen = match restored || is_dsr(backend, &flow) {
-            true => flow.seen.after_client_alone(packet.flags()),
-            false => flow.seen.after_client(packet.flags()),
+        // Replies that use stateless reverse NAT do not update the flow entry, so only the client's
+        // direction is tracked.
+        let stateless_rev_nat =
+            frontend.is_some_and(|frontend| backend.uses_stateless_rev_nat(*frontend, &tuple));
+        let stateless_rev_nat = stateless_rev_nat && flow.snat.is_none();
+        flow.state = match stateless_rev_nat || is_dsr(backend, &flow) {
+            true => flow.state.after_client_packet_one_way(packet.tcp_flags()),
+            false => flow.state.after_client_packet(packet.tcp_flags()),
         };
-        flow.expires = input.now + flow.seen.timeout(tcp);
-        // What is looked up is refreshed, also where it is of no use.
+        flow.expiry_tick = input.now + flow.state.idle_timeout_ticks(tcp);
+        // A lookup refreshes the entry even if the entry is then not used.
         self.flows.insert(tuple, flow);
-        here.then_some(Known::Live(flow))
+        is_usable.then_some(FlowLookup::Active(flow))
     }
 
-    /// The backend of a connection without a record, by its client's packet.
-    pub(super) fn unrecorded(&self, client: &Tuple) -> Option<Backend> {
-        let to = SocketAddr::new(client.dst, client.dport);
-        let entry = self.frontends.get(&(to, client.protocol))?;
-        let slot = self.place(entry.service, client)?;
-        let backend = self.backends.get(&slot.previous)?;
-        let restored = client.protocol == TCP && backend.restores(*entry, client);
-        let alone = restored || backend.via.is_some();
-        alone.then_some(*backend)
+    /// Returns the backend of a stateless flow, given the client's tuple.
+    pub(super) fn backend_of_stateless_flow(&self, client: &Tuple) -> Option<Backend> {
+        let destination = SocketAddr::new(client.dst, client.dport);
+        let frontend = self.frontends.get(&(destination, client.protocol))?;
+        let slot = self.lookup_slot(frontend.service_index, client)?;
+        let backend = self.backends.get(&slot.previous_backend)?;
+        let stateless_rev_nat =
+            client.protocol == TCP && backend.uses_stateless_rev_nat(*frontend, client);
+        let is_stateless = stateless_rev_nat || backend.dsr_peer.is_some();
+        is_stateless.then_some(*backend)
     }
 }
 
-/// What the record of a flow says.
-enum Known {
-    Live(Flow),
-    /// Its backend is gone.
-    Orphan,
-    /// It began at the node that had the VIP before.
-    Former,
+/// The result of finding a flow entry for a client's packet.
+enum FlowLookup {
+    Active(Flow),
+    /// The connection's backend no longer exists.
+    BackendRemoved,
+    /// The connection was opened on the VIP's previous owner.
+    AtPreviousOwner,
 }
 
-/// Whether a packet comes from the node that has this address: an answer that this one's
-/// backend gave would never leave it.
-pub(super) fn comes_by(input: &Input<'_>, packet: &Packet, via: IpAddr) -> Result<bool, Stop> {
-    let route = routed(input.device, &towards(packet, via))?;
+/// Returns whether the frame's source MAC address belongs to the node at `peer`. DSR cannot serve
+/// such a packet, because the backend's reply would never leave that node.
+pub(super) fn is_from_peer_node(
+    input: &Input<'_>,
+    packet: &Packet,
+    peer: IpAddr,
+) -> Result<bool, EarlyExit> {
+    let route = route_or_verdict(input.device, &peer_lookup_tuple(packet, peer))?;
     Ok(route
-        .neighbour
-        .is_some_and(|link| input.frame[6..12] == link))
+        .next_hop_mac
+        .is_some_and(|mac| input.frame[6..12] == mac))
 }
 
-/// What becomes of a connection that is not known here, or of an error about one, where another
-/// node had the address before, its link address is known, and it does not come from there.
-pub(super) fn give_back(input: &Input<'_>, packet: &Packet) -> Option<Decided> {
-    let former = node::former_of(packet.dst)?;
-    if input.is_handed() || input.returns() > 1 {
+/// Plans to forward a packet of an unknown connection, or an ICMP error about it, to the VIP's
+/// previous owner. Returns `None` if there is no previous owner, its MAC address is unresolved, the
+/// frame came from it or by DSR, or the frame has already made two such hops.
+pub(super) fn forward_to_previous_owner(input: &Input<'_>, packet: &Packet) -> Option<Decision> {
+    let previous_owner = node::previous_owner_of(packet.dst)?;
+    if input.is_dsr_from_peer() || input.previous_owner_hops() > 1 {
         return None;
     }
-    match hand_over(input, packet, former, Verdict::Returned) {
-        Ok((_, Plan::HandOver(way))) if input.frame[6..12] == way.link => None,
-        Ok((verdict, Plan::HandOver(way))) => Some(Ok((verdict, Plan::GiveBack(way)))),
-        Err(Stop::Verdict(verdict))
+    match plan_dsr_forward(input, packet, previous_owner, Verdict::Returned) {
+        Ok((_, Plan::ForwardDsr(next_hop))) if input.frame[6..12] == next_hop.mac => None,
+        Ok((verdict, Plan::ForwardDsr(next_hop))) => {
+            Some(Ok((verdict, Plan::ForwardToPreviousOwner(next_hop))))
+        }
+        Err(EarlyExit::Verdict(verdict))
             if !matches!(
                 verdict,
                 Verdict::LeftToTc | Verdict::Uncut | Verdict::TtlExpired
@@ -300,6 +341,6 @@ pub(super) fn give_back(input: &Input<'_>, packet: &Packet) -> Option<Decided> {
         {
             None
         }
-        decided => Some(decided),
+        decision => Some(decision),
     }
 }

@@ -1,45 +1,46 @@
-//! Fragments: the later ones have the ports of the first.
+//! Models fragment tracking: non-first fragments use the ports of the first fragment.
 
 use super::{
-    State,
-    entries::{FRAGMENT_TICKS, Note},
-    parse::{Body, Fragment, Packet},
+    ModelState,
+    entries::{FRAGMENT_TIMEOUT_TICKS, FragmentPorts},
+    parse::{FragmentPosition, Packet, Payload},
 };
 use crate::wire::Tuple;
 
-/// Gives a later fragment the ports of the first; false where that was not seen.
-pub(super) fn reassemble(state: &State, packet: &mut Packet, now: u32) -> bool {
-    if packet.fragment != Fragment::Later {
+/// Copies the ports of the first fragment into a non-first fragment. Returns false if the first
+/// fragment was not seen or its entry has expired.
+pub(super) fn restore_fragment_ports(state: &ModelState, packet: &mut Packet, now: u32) -> bool {
+    if packet.fragment != FragmentPosition::NonFirst {
         return true;
     }
-    let note = state.fragments.get(&fragment_key(packet));
-    let Some(note) = note.filter(|note| now <= note.expires) else {
+    let ports = state.fragments.get(&fragment_key(packet));
+    let Some(ports) = ports.filter(|ports| now <= ports.expiry_tick) else {
         return false;
     };
-    if let Body::Ports { sport, dport, .. } = &mut packet.body {
-        (*sport, *dport) = (note.sport, note.dport);
+    if let Payload::Transport { sport, dport, .. } = &mut packet.payload {
+        (*sport, *dport) = (ports.sport, ports.dport);
     }
     true
 }
 
-/// Notes the ports of a first fragment that goes on.
-pub(super) fn remember(state: &mut State, packet: &Packet, now: u32) {
-    if packet.fragment == Fragment::First {
+/// Stores the ports of a forwarded first fragment for the later fragments.
+pub(super) fn store_fragment_ports(state: &mut ModelState, packet: &Packet, now: u32) {
+    if packet.fragment == FragmentPosition::First {
         let Tuple { sport, dport, .. } = packet.tuple();
-        let expires = now + FRAGMENT_TICKS;
-        let note = Note {
+        let expires = now + FRAGMENT_TIMEOUT_TICKS;
+        let ports = FragmentPorts {
             sport,
             dport,
-            expires,
+            expiry_tick: expires,
         };
-        state.fragments.insert(fragment_key(packet), note);
+        state.fragments.insert(fragment_key(packet), ports);
     }
 }
 
 fn fragment_key(packet: &Packet) -> Tuple {
     Tuple {
-        sport: packet.id as u16,
-        dport: (packet.id >> 16) as u16,
+        sport: packet.fragment_id as u16,
+        dport: (packet.fragment_id >> 16) as u16,
         ..packet.tuple()
     }
 }

@@ -1,9 +1,10 @@
-//! The reference: what must become of a packet, written from the design and the RFCs.
+//! The reference model: computes the expected result for a packet. It is written from the design
+//! and the RFCs.
 //!
-//! It shares no code with the program; its types for verdicts and hooks are the
-//! datapath's. Where the design leaves a choice to the program (which free port) the
-//! reference looks at what the program chose, and checks that it was allowed to. What
-//! stands in the slots is the agent's, and read off its maps.
+//! The model shares no code with the BPF program, only the types for verdicts and hooks. Where the
+//! design leaves a choice to the program, such as which free SNAT port to use, the model reads the
+//! program's choice and checks that it is valid. The contents of the slot tables are read from the
+//! maps that the agent writes.
 
 pub(crate) mod arp_ndp;
 mod emit;
@@ -22,93 +23,96 @@ pub(crate) mod state;
 
 use lb_common::{Hook, Verdict, verdict::Fate};
 
-pub(crate) use state::State;
+pub(crate) use state::ModelState;
 
-pub(crate) use crate::common::program::Act;
+pub(crate) use crate::common::program::HookAction;
 
 use self::{
-    errors::error,
-    fragments::{reassemble, remember},
-    parse::{Body, Packet, Quote},
-    rewrite::Output,
-    routing::{send, way_back},
-    state::{TRIPS, Use},
+    errors::decide_ingress_icmp_error,
+    fragments::{restore_fragment_ports, store_fragment_ports},
+    parse::{Packet, Payload, QuotedPacket},
+    rewrite::ExpectedFrame,
+    routing::{plan_nat_forward, route_response},
+    state::{AddressRoles, PATH_PROBE_PORTS},
 };
 use crate::{
     node::Device,
     wire::{TCP, Tuple},
 };
 
-/// A frame at a hook.
+/// The input of the model: a frame, with the hook, interface and time at which it is processed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Input<'a> {
     pub(crate) hook: Hook,
     pub(crate) device: &'static Device,
     pub(crate) frame: &'a [u8],
-    /// The tick of the flows' clock.
+    /// The current tick of the flow clock.
     pub(crate) now: u32,
 }
 
-/// What the program did, as far as the reference may look at it: the record that it now has of a
-/// flow.
-pub(crate) type Choices<'a> = &'a dyn Fn(&Tuple) -> Option<entries::Flow>;
+/// Looks up the program's flow entry for a client tuple. This is the model's only view of the
+/// choices that the program made, such as the SNAT port.
+pub(crate) type ProgramFlowLookup<'a> = &'a dyn Fn(&Tuple) -> Option<entries::Flow>;
 
-/// What must come of a frame.
+/// The expected result of processing a frame.
 #[derive(Clone, Debug)]
 pub(crate) struct Outcome {
     pub(crate) verdict: Verdict,
-    pub(crate) act: Act,
-    pub(crate) out: Output,
-    /// Bytes as the verdict's counter counts them.
-    pub(crate) counted: usize,
+    pub(crate) action: HookAction,
+    pub(crate) output: ExpectedFrame,
+    /// The number of bytes that the frame adds to the verdict's counter.
+    pub(crate) counted_bytes: usize,
 }
 
-/// Why it does not come to an outcome: a verdict that ends it, or a choice of the
-/// program that it must not make.
-pub(crate) enum Stop {
+/// The reason why processing ends without a plan: a verdict that passes or drops the frame
+/// unchanged, or an invalid choice by the program.
+pub(crate) enum EarlyExit {
     Verdict(Verdict),
-    Breach(String),
+    InvalidChoice(String),
 }
 
-impl From<Verdict> for Stop {
+impl From<Verdict> for EarlyExit {
     fn from(verdict: Verdict) -> Self {
         Self::Verdict(verdict)
     }
 }
 
-/// What is done with a packet that is not left or dropped.
+/// The planned treatment of a packet that is neither passed unchanged nor dropped.
 enum Plan {
-    Deliver(Tuple),
-    Send(Tuple, Way),
-    /// As it is, to a peer.
-    HandOver(Way),
-    /// As it is, to the node that had the address before.
-    GiveBack(Way),
-    /// An error about a flow; the outer addresses and the quoted packet.
-    Translate(Tuple, Quote, Tuple, Option<Way>),
-    Reset,
-    Unreachable,
-    Echo,
-    /// By these bytes.
-    Advertise(Vec<u8>),
-    TooBig(usize),
+    RewriteAndPass(Tuple),
+    RewriteAndForward(Tuple, NextHop),
+    /// Forwards the unmodified IP packet to a peer by DSR.
+    ForwardDsr(NextHop),
+    /// Forwards the unmodified IP packet to the VIP's previous owner.
+    ForwardToPreviousOwner(NextHop),
+    /// Translates an ICMP error about a flow. Holds the new outer addresses, the quoted packet, its
+    /// new tuple, and the next hop if the error is forwarded.
+    TranslateIcmpError(Tuple, QuotedPacket, Tuple, Option<NextHop>),
+    SendTcpReset,
+    SendPortUnreachable,
+    SendEchoReply,
+    /// Replies with this neighbour advertisement frame.
+    SendNeighbourAdvertisement(Vec<u8>),
+    SendPacketTooBig(usize),
 }
 
-/// How a packet is sent: by which interface, to which link address.
+/// The egress interface and destination MAC address of a forwarded packet.
 #[derive(Clone, Copy)]
-struct Way {
+struct NextHop {
     device: &'static Device,
-    link: [u8; 6],
+    mac: [u8; 6],
 }
 
 impl Input<'_> {
-    /// Whether a peer handed the frame over.
-    fn is_handed(&self) -> bool {
+    /// Returns whether the source MAC address carries the marker of a frame that a peer forwarded
+    /// by DSR.
+    fn is_dsr_from_peer(&self) -> bool {
         self.frame[6..9] == *b"nar"
     }
 
-    /// How often it has gone back to a node that had the address before.
-    fn returns(&self) -> usize {
+    /// Returns how many times the frame has been forwarded to a previous owner of its VIP, as
+    /// encoded in its source MAC address.
+    fn previous_owner_hops(&self) -> usize {
         match &self.frame[6..9] {
             b"nas" => 1,
             b"nat" => 2,
@@ -116,223 +120,246 @@ impl Input<'_> {
         }
     }
 
-    /// Whether another node sent it on, without tags.
-    fn is_sent_on(&self, packet: &Packet) -> bool {
-        (self.is_handed() || self.returns() > 0) && packet.l3 == 14
+    /// Returns whether another node forwarded the frame, by DSR or to a previous owner, and the
+    /// frame has no VLAN tags.
+    fn is_forwarded_by_peer(&self, packet: &Packet) -> bool {
+        (self.is_dsr_from_peer() || self.previous_owner_hops() > 0) && packet.l3_offset == 14
     }
 }
 
-/// What must come of a frame; the state is then the one after it.
-pub(crate) fn process(
-    state: &mut State,
+/// Computes the expected outcome for a frame and updates the model's state. Returns an error if the
+/// program made an invalid choice.
+pub(crate) fn process_frame(
+    state: &mut ModelState,
     input: &Input<'_>,
-    choices: Choices<'_>,
+    program_flows: ProgramFlowLookup<'_>,
 ) -> Result<Outcome, String> {
     let frame = input.frame;
-    let mut packet = match parse::parse(frame) {
+    let mut packet = match parse::parse_frame(frame) {
         Ok(packet) => packet,
         Err(verdict) => {
-            let answer = arp_ndp::arp(state, input);
-            return Ok(match answer.filter(|_| verdict == Verdict::NotIp) {
-                Some(answer) => Outcome {
+            let response = arp_ndp::build_arp_reply(state, input);
+            return Ok(match response.filter(|_| verdict == Verdict::NotIp) {
+                Some(response) => Outcome {
                     verdict: Verdict::ArpAnswered,
-                    act: Act::SentBack,
-                    out: Output::of(&answer),
-                    counted: frame.len(),
+                    action: HookAction::Tx,
+                    output: ExpectedFrame::from_bytes(&response),
+                    counted_bytes: frame.len(),
                 },
-                None => stopped(verdict, frame, frame.len()),
+                None => unmodified_outcome(verdict, frame, frame.len()),
             });
         }
     };
-    let counted = packet.end;
-    let decided = match input.hook {
-        Hook::TcEgress => egress(state, input, &mut packet),
-        _ => ingress(state, input, &mut packet, choices),
+    let counted_bytes = packet.end_offset;
+    let decision = match input.hook {
+        Hook::TcEgress => decide_egress(state, input, &mut packet),
+        _ => decide_ingress(state, input, &mut packet, program_flows),
     };
-    let done = decided.and_then(|(verdict, plan)| {
-        let way = way_back(input, &packet, &plan)?;
-        Ok((verdict, emit::carry_out(input, &packet, plan, way)?))
+    let result = decision.and_then(|(verdict, plan)| {
+        let next_hop = route_response(input, &packet, &plan)?;
+        Ok((verdict, emit::execute_plan(input, &packet, plan, next_hop)?))
     });
-    match done {
-        Ok((verdict, (act, out))) => Ok(Outcome {
+    match result {
+        Ok((verdict, (action, output))) => Ok(Outcome {
             verdict,
-            act,
-            out,
-            counted,
+            action,
+            output,
+            counted_bytes,
         }),
-        Err(Stop::Verdict(verdict)) => Ok(stopped(verdict, frame, counted)),
-        Err(Stop::Breach(breach)) => Err(breach),
+        Err(EarlyExit::Verdict(verdict)) => Ok(unmodified_outcome(verdict, frame, counted_bytes)),
+        Err(EarlyExit::InvalidChoice(violation)) => Err(violation),
     }
 }
 
-fn stopped(verdict: Verdict, frame: &[u8], counted: usize) -> Outcome {
+fn unmodified_outcome(verdict: Verdict, frame: &[u8], counted_bytes: usize) -> Outcome {
     Outcome {
         verdict,
-        act: match verdict.fate() {
-            Fate::Pass => Act::Pass,
-            _ => Act::Drop,
+        action: match verdict.fate() {
+            Fate::Pass => HookAction::Pass,
+            _ => HookAction::Drop,
         },
-        out: Output::of(frame),
-        counted,
+        output: ExpectedFrame::from_bytes(frame),
+        counted_bytes,
     }
 }
 
-type Decided = Result<(Verdict, Plan), Stop>;
+type Decision = Result<(Verdict, Plan), EarlyExit>;
 
-/// Decides over a packet that came in.
-fn ingress(
-    state: &mut State,
+/// Decides the verdict and plan for a packet at XDP or TC ingress.
+fn decide_ingress(
+    state: &mut ModelState,
     input: &Input<'_>,
     packet: &mut Packet,
-    choices: Choices<'_>,
-) -> Decided {
-    if packet.body == Body::Neighbour {
-        // Else it is the host's own business.
-        let answer = arp_ndp::ndp(state, input, packet).ok_or(Verdict::NotOurs)?;
-        return Ok((Verdict::NdpAnswered, Plan::Advertise(answer)));
+    program_flows: ProgramFlowLookup<'_>,
+) -> Decision {
+    if packet.payload == Payload::NeighbourDiscovery {
+        // Neighbour discovery for anything but a claimed VIP is left to the host's stack.
+        let response =
+            arp_ndp::build_neighbour_advertisement(state, input, packet).ok_or(Verdict::NotOurs)?;
+        return Ok((
+            Verdict::NdpAnswered,
+            Plan::SendNeighbourAdvertisement(response),
+        ));
     }
-    let usage = state.usage(packet.dst).ok_or(Verdict::NotOurs)?;
+    let roles = state.address_roles(packet.dst).ok_or(Verdict::NotOurs)?;
     let device = input.device;
     let xdp = input.hook == Hook::Xdp;
-    let pods_alone = usage.local_backend && !usage.vip && !usage.host && !usage.snat;
-    // Generic XDP does not rewrite, and leaves to TC what clients send to backends themselves.
-    let first = device.attached && device.native == xdp;
-    if pods_alone && !xdp && !first {
-        // XDP has dealt with it.
+    let only_local_backend =
+        roles.is_local_backend && !roles.is_vip && !roles.is_host_address && !roles.is_snat_address;
+    // Generic XDP does not rewrite packets, so it leaves traffic to a backend's own address to TC.
+    let is_first_hook = device.naru_attached && device.native_xdp == xdp;
+    if only_local_backend && !xdp && !is_first_hook {
+        // XDP has already processed this packet.
         return Err(Verdict::NotOurs.into());
     }
-    if input.frame[..6] != device.mac || xdp && !device.attached {
-        if xdp && usage.local_backend && matches!(packet.body, Body::Ports { .. }) {
-            state.note_direct(packet, input.now);
+    if input.frame[..6] != device.mac || xdp && !device.naru_attached {
+        if xdp && roles.is_local_backend && matches!(packet.payload, Payload::Transport { .. }) {
+            state.track_pod_ip_packet(packet, input.now);
         }
         return Err(Verdict::OtherHost.into());
     }
-    // Generic XDP does not rewrite: it cannot know the state of checksums.
-    let rewrites = !xdp || device.native;
-    match packet.body {
-        Body::Ports { .. } => {
-            if !reassemble(state, packet, input.now) {
-                return Err(unserved(usage, Verdict::VipFragment));
+    // Generic XDP does not rewrite packets, because it cannot see the checksum offload state.
+    let can_rewrite = !xdp || device.native_xdp;
+    match packet.payload {
+        Payload::Transport { .. } => {
+            if !restore_fragment_ports(state, packet, input.now) {
+                return Err(no_service_verdict(roles, Verdict::VipFragment));
             }
-            if usage.snat
-                && rewrites
-                && !input.is_handed()
-                && let Some(reply) = state.reply(packet, input.now)
+            if roles.is_snat_address
+                && can_rewrite
+                && !input.is_dsr_from_peer()
+                && let Some(reply) = state.lookup_and_refresh_reply(packet, input.now)
             {
-                let to = reply.flow.reversed();
-                if TRIPS.contains(&to.dport) {
+                let translated = reply.client_tuple.reversed();
+                if PATH_PROBE_PORTS.contains(&translated.dport) {
                     return Err(Verdict::EchoReply.into());
                 }
-                let decided = send(input, packet, to, Verdict::ReplyNat)?;
-                let bytes = packet.end as u64;
-                state.count(reply.service, reply.backend, |count| {
-                    count.packets_out += 1;
-                    count.bytes_out += bytes;
+                let decision = plan_nat_forward(input, packet, translated, Verdict::ReplyNat)?;
+                let bytes = packet.end_offset as u64;
+                state.update_stats(reply.service_index, reply.backend_id, |stats| {
+                    stats.packets_out += 1;
+                    stats.bytes_out += bytes;
                 });
-                remember(state, packet, input.now);
-                return Ok(decided);
+                store_fragment_ports(state, packet, input.now);
+                return Ok(decision);
             }
-            if usage.vip
-                && let Some(entry) = state.entry(packet)
+            if roles.is_vip
+                && let Some(entry) = state.lookup_frontend(packet)
             {
-                if !state.admits(entry.service, packet.src) {
+                if !state.is_source_allowed(entry.service_index, packet.src) {
                     return Err(Verdict::SourceDenied.into());
                 }
-                if !rewrites {
+                if !can_rewrite {
                     return Err(Verdict::LeftToTc.into());
                 }
-                return state.request(input, packet, entry, choices);
+                return state.decide_request(input, packet, entry, program_flows);
             }
-            if usage.local_backend && first {
-                if let Some(decided) = state.goes_to_backend(input, packet, choices)? {
-                    return Ok(decided);
+            if roles.is_local_backend && is_first_hook {
+                if let Some(decision) = state.decide_pod_ip_packet(input, packet, program_flows)? {
+                    return Ok(decision);
                 }
-                state.note_direct(packet, input.now);
+                state.track_pod_ip_packet(packet, input.now);
             }
-            Err(unserved(usage, Verdict::VipPort))
+            Err(no_service_verdict(roles, Verdict::VipPort))
         }
-        Body::Error(_) if !rewrites => Err(Verdict::LeftToTc.into()),
-        Body::Error(quote) => {
-            if let Some(decided) = error(state, input, packet, quote)? {
-                return Ok(decided);
+        Payload::IcmpError(_) if !can_rewrite => Err(Verdict::LeftToTc.into()),
+        Payload::IcmpError(quote) => {
+            if let Some(decision) = decide_ingress_icmp_error(state, input, packet, quote)? {
+                return Ok(decision);
             }
-            let known = usage.vip && quote.tuple.protocol == TCP;
-            match flows::give_back(input, packet).filter(|_| known) {
-                Some(decided) => decided,
-                None => Err(unserved(usage, Verdict::VipError)),
+            let is_tcp_to_vip = roles.is_vip && quote.tuple.protocol == TCP;
+            match flows::forward_to_previous_owner(input, packet).filter(|_| is_tcp_to_vip) {
+                Some(decision) => decision,
+                None => Err(no_service_verdict(roles, Verdict::VipError)),
             }
         }
-        Body::Echo if usage.pinged && !rewrites => Err(Verdict::LeftToTc.into()),
-        Body::Echo if usage.pinged && !emit::is_single(packet.src) => {
+        Payload::EchoRequest if roles.answers_ping && !can_rewrite => Err(Verdict::LeftToTc.into()),
+        Payload::EchoRequest if roles.answers_ping && !emit::is_remote_unicast(packet.src) => {
             Err(Verdict::RefusalSuppressed.into())
         }
-        Body::Echo if usage.pinged => Ok((Verdict::EchoReply, Plan::Echo)),
-        Body::Echo => Err(unserved(usage, Verdict::VipEcho)),
-        Body::BadTcp => Err(unserved(usage, Verdict::BadTcp)),
-        Body::BadUdp => Err(unserved(usage, Verdict::BadUdp)),
-        Body::Short => Err(unserved(usage, Verdict::Short)),
-        Body::Other | Body::Neighbour => Err(unserved(usage, Verdict::VipProtocol)),
+        Payload::EchoRequest if roles.answers_ping => Ok((Verdict::EchoReply, Plan::SendEchoReply)),
+        Payload::EchoRequest => Err(no_service_verdict(roles, Verdict::VipEcho)),
+        Payload::BadTcp => Err(no_service_verdict(roles, Verdict::BadTcp)),
+        Payload::BadUdp => Err(no_service_verdict(roles, Verdict::BadUdp)),
+        Payload::Truncated => Err(no_service_verdict(roles, Verdict::Short)),
+        Payload::Other | Payload::NeighbourDiscovery => {
+            Err(no_service_verdict(roles, Verdict::VipProtocol))
+        }
     }
 }
 
-/// The verdict on a packet that is for no service.
-fn unserved(usage: Use, dropped: Verdict) -> Stop {
-    Stop::Verdict(match usage {
-        Use { vip: false, .. } => Verdict::NotOurs,
-        Use { host: true, .. } => Verdict::HostPort,
-        _ => dropped,
+/// Returns the verdict for a packet that matches no service. The packet gets `drop_verdict` only if
+/// its destination is a VIP that is not also a host address.
+fn no_service_verdict(roles: AddressRoles, drop_verdict: Verdict) -> EarlyExit {
+    EarlyExit::Verdict(match roles {
+        AddressRoles { is_vip: false, .. } => Verdict::NotOurs,
+        AddressRoles {
+            is_host_address: true,
+            ..
+        } => Verdict::HostPort,
+        _ => drop_verdict,
     })
 }
 
-/// Decides over a packet that leaves.
-fn egress(state: &mut State, input: &Input<'_>, packet: &mut Packet) -> Decided {
-    if let Body::Error(quote) = packet.body {
-        return errors::leaving(state, packet, quote);
+/// Decides the verdict and plan for a packet at TC egress.
+fn decide_egress(state: &mut ModelState, input: &Input<'_>, packet: &mut Packet) -> Decision {
+    if let Payload::IcmpError(quote) = packet.payload {
+        return errors::decide_egress_icmp_error(state, packet, quote);
     }
-    let ports = matches!(packet.body, Body::Ports { .. });
-    if !ports || !reassemble(state, packet, input.now) {
+    let has_ports = matches!(packet.payload, Payload::Transport { .. });
+    if !has_ports || !restore_fragment_ports(state, packet, input.now) {
         return Err(Verdict::NotOurs.into());
     }
     let tuple = packet.tuple();
-    state.primary(&tuple).ok_or(Verdict::NotOurs)?;
-    let (to, service, backend) = if let Some(reply) = state.reply(packet, input.now) {
-        if TRIPS.contains(&reply.flow.sport) {
-            return Err(Verdict::EchoReply.into());
-        }
-        (reply.flow.reversed(), reply.service, reply.backend)
-    } else {
-        if state.direct.contains_key(&tuple) {
-            state.note("direct connection's reply");
-        }
-        let (frontend, primary) = state.restored(&tuple).ok_or(Verdict::NotOurs)?;
-        if packet.opens() {
-            state.note("connection of a backend");
-            // The backend is a client here, by a port that it serves.
-            state.goes_direct(tuple, packet, input.now);
-            return Err(Verdict::NotOurs.into());
-        }
-        state.note("reply by its primary");
-        let to = Tuple {
-            src: frontend.ip(),
-            sport: frontend.port(),
-            ..tuple
+    state
+        .stateless_rev_nat_entry(&tuple)
+        .ok_or(Verdict::NotOurs)?;
+    let (translated, service, backend) =
+        if let Some(reply) = state.lookup_and_refresh_reply(packet, input.now) {
+            if PATH_PROBE_PORTS.contains(&reply.client_tuple.sport) {
+                return Err(Verdict::EchoReply.into());
+            }
+            (
+                reply.client_tuple.reversed(),
+                reply.service_index,
+                reply.backend_id,
+            )
+        } else {
+            if state.pod_ip_connections.contains_key(&tuple) {
+                state.record_coverage("reply on a pod IP connection");
+            }
+            let (frontend, rev_nat) = state
+                .stateless_rev_nat_target(&tuple)
+                .ok_or(Verdict::NotOurs)?;
+            if packet.is_initial_syn() {
+                state.record_coverage("connection opened by a backend");
+                // The backend is opening a connection of its own from its service port.
+                state.update_pod_ip_connection(tuple, packet, input.now);
+                return Err(Verdict::NotOurs.into());
+            }
+            state.record_coverage("reply by stateless reverse NAT");
+            let translated = Tuple {
+                src: frontend.ip(),
+                sport: frontend.port(),
+                ..tuple
+            };
+            (translated, rev_nat.service_index, rev_nat.backend_id)
         };
-        (to, primary.service, primary.backend)
-    };
-    let bytes = packet.end as u64;
-    state.count(service, backend, |count| {
-        count.packets_out += 1;
-        count.bytes_out += bytes;
+    let bytes = packet.end_offset as u64;
+    state.update_stats(service, backend, |stats| {
+        stats.packets_out += 1;
+        stats.bytes_out += bytes;
     });
-    remember(state, packet, input.now);
-    Ok((Verdict::ReplyLocal, Plan::Deliver(to)))
+    store_fragment_ports(state, packet, input.now);
+    Ok((Verdict::ReplyLocal, Plan::RewriteAndPass(translated)))
 }
 
-/// What is said to a packet that nobody serves.
-fn refuse(packet: &Packet) -> (Verdict, Plan) {
+/// Plans the refusal of a packet that has no backend: a RST for TCP, otherwise an ICMP port
+/// unreachable error.
+fn plan_refusal(packet: &Packet) -> (Verdict, Plan) {
     if packet.protocol == TCP {
-        (Verdict::RefusedReset, Plan::Reset)
+        (Verdict::RefusedReset, Plan::SendTcpReset)
     } else {
-        (Verdict::RefusedUnreachable, Plan::Unreachable)
+        (Verdict::RefusedUnreachable, Plan::SendPortUnreachable)
     }
 }

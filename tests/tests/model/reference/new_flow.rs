@@ -1,239 +1,289 @@
-//! Flows that begin, or go on though nobody has recorded them.
+//! Backend selection for packets without a usable flow entry: new flows, and stateless flows that
+//! continue.
 
 use lb_common::{Algorithm, Verdict};
 
 use super::{
-    Choices, Input, Stop,
-    entries::{Flow, Last, Reply, Seen, Yields},
+    EarlyExit, Input, ProgramFlowLookup,
+    entries::{AffinityEntry, ConnectionState, EvictPolicy, Flow, ReplyEntry},
     flows,
     parse::Packet,
-    slots::{Slot, Table, handed},
-    state::{Backend, Entry, LOW_PORTS, State, TRIPS},
+    slots::{ModelSlotTable, Slot, dsr_table_index},
+    state::{Backend, FIRST_EPHEMERAL_PORT, FrontendEntry, ModelState, PATH_PROBE_PORTS},
 };
 use crate::{
     node,
     wire::{TCP, Tuple},
 };
 
-impl State {
-    /// Begins a flow, or goes on with one; none where no backend is there for it.
-    pub(super) fn begin(
+impl ModelState {
+    /// Selects a backend for a packet without a usable flow entry, and creates entries if the flow
+    /// needs them. Returns `None` if no backend is available.
+    pub(super) fn start_flow(
         &mut self,
         input: &Input<'_>,
         packet: &Packet,
-        entry: Entry,
-        choices: Choices<'_>,
-    ) -> Result<Option<Flow>, Stop> {
-        let (service, tuple) = (entry.service, packet.tuple());
-        let mut table = self.tables[&service].clone();
-        let turns = table.algorithm == Algorithm::RoundRobin;
-        // Turns do not tell whose connection it was.
-        let lost = turns && packet.protocol == TCP && !packet.opens();
-        let place = table.fixed(&tuple);
-        let here = |state: &Self, id: &u32| !input.is_handed() || state.backends[id].local;
-        let home = self.home(packet, service, place);
-        let home = home.filter(|id| here(self, id));
-        // A connection stays where it began, wherever its client has been since.
-        let stays = packet.protocol == TCP && !packet.opens() && home.is_some();
-        let last = self
-            .last_backend(input, packet, service, &table)
-            .filter(|id| !lost && !stays && here(self, id));
-        let mut first = last.or(home);
-        if last.is_none() && first.is_some() {
-            let changes = place.is_some_and(|slot| slot.previous != 0);
-            self.note(if changes {
+        frontend: FrontendEntry,
+        program_flows: ProgramFlowLookup<'_>,
+    ) -> Result<Option<Flow>, EarlyExit> {
+        let (service, tuple) = (frontend.service_index, packet.tuple());
+        let mut table = self.slot_tables[&service].clone();
+        let is_round_robin = table.algorithm == Algorithm::RoundRobin;
+        // Round robin cannot determine the backend of an established connection that has no flow
+        // entry.
+        let is_untracked_round_robin =
+            is_round_robin && packet.protocol == TCP && !packet.is_initial_syn();
+        let hashed_slot = table.hashed_slot(&tuple);
+        let is_usable =
+            |state: &Self, id: &u32| !input.is_dsr_from_peer() || state.backends[id].is_local;
+        let previous_backend = self.find_previous_backend(packet, service, hashed_slot);
+        let previous_backend = previous_backend.filter(|id| is_usable(self, id));
+        // An established connection keeps its original backend, even if the client's session
+        // affinity now points elsewhere.
+        let keeps_previous =
+            packet.protocol == TCP && !packet.is_initial_syn() && previous_backend.is_some();
+        let affinity_backend = self
+            .affinity_backend(input, packet, service, &table)
+            .filter(|id| !is_untracked_round_robin && !keeps_previous && is_usable(self, id));
+        let mut preferred = affinity_backend.or(previous_backend);
+        if affinity_backend.is_none() && preferred.is_some() {
+            let slot_has_previous = hashed_slot.is_some_and(|slot| slot.previous_backend != 0);
+            self.record_coverage(if slot_has_previous {
                 "previous backend of the slot"
             } else {
-                "previous backend of the former table"
+                "previous backend from the previous table"
             });
         }
-        // Where there are no slots, nothing else tells where a flow goes on.
-        let mut records = place.is_none_or(|slot| slot.records());
-        if place.is_some_and(Slot::is_looked_up) && self.flows.contains_key(&tuple) {
-            self.note("record of an earlier flow replaced");
-            records = true;
+        // Without a hashed slot, only a flow entry can identify the backend of later packets.
+        let mut needs_entry = hashed_slot.is_none_or(|slot| slot.tracks_new_flows());
+        if hashed_slot.is_some_and(Slot::may_have_stale_entries) && self.flows.contains_key(&tuple)
+        {
+            self.record_coverage("entry of an earlier flow replaced");
+            needs_entry = true;
         }
         let mut index = service;
-        if input.is_handed() && first.is_none() {
-            let current = place.map(|slot| slot.current);
-            first = current.filter(|id| here(self, id));
-            if first.is_none() {
-                index = handed(service);
-                records = true;
-                table = match self.tables.get(&index) {
+        if input.is_dsr_from_peer() && preferred.is_none() {
+            let current = hashed_slot.map(|slot| slot.current_backend);
+            preferred = current.filter(|id| is_usable(self, id));
+            if preferred.is_none() {
+                index = dsr_table_index(service);
+                needs_entry = true;
+                table = match self.slot_tables.get(&index) {
                     Some(table) if !table.slots.is_empty() => table.clone(),
                     _ => return Err(Verdict::NotHere.into()),
                 };
             }
         }
-        if first.is_none() && (table.slots.is_empty() || lost) {
-            // Conntrack may know a connection to the host's own address.
-            if packet.protocol == TCP && !packet.opens() && node::is_host(packet.dst) {
+        if preferred.is_none() && (table.slots.is_empty() || is_untracked_round_robin) {
+            // The kernel's conntrack may know a connection to one of the host's own addresses.
+            if packet.protocol == TCP
+                && !packet.is_initial_syn()
+                && node::is_host_address(packet.dst)
+            {
                 return Err(Verdict::HostPort.into());
             }
             return Ok(None);
         }
-        let id = match first {
-            // No turn is taken.
+        let id = match preferred {
+            // A preferred backend does not advance the round-robin counter.
             Some(id) => id,
-            None if turns && TRIPS.contains(&tuple.sport) => {
+            None if is_round_robin && PATH_PROBE_PORTS.contains(&tuple.sport) => {
                 let next = input.now.wrapping_add(tuple.sport.into());
-                table.slots[next as usize % table.slots.len()].current
+                table.slots[next as usize % table.slots.len()].current_backend
             }
-            None if turns => table.slots[self.turn(index, &table)].current,
-            None => table.slots[table.index(&tuple)].current,
+            None if is_round_robin => {
+                table.slots[self.next_round_robin_slot(index, &table)].current_backend
+            }
+            None => table.slots[table.hashed_slot_index(&tuple)].current_backend,
         };
         let backend = self.backends[&id];
-        if input.is_handed() && !backend.local {
+        if input.is_dsr_from_peer() && !backend.is_local {
             return Err(Verdict::NotHere.into());
         }
-        let flow = self.started(input, packet, entry, (id, &backend), choices)?;
-        self.remember_flow(entry, &tuple, &flow, records, packet.opens(), input.now);
-        if table.affine {
-            let ticks = self.sticky.get(&service).copied().unwrap_or_default();
-            let last = Last {
-                backend: id,
-                expires: input.now + ticks,
+        let flow = self.build_new_flow(input, packet, frontend, (id, &backend), program_flows)?;
+        self.insert_entries_if_needed(
+            frontend,
+            &tuple,
+            &flow,
+            needs_entry,
+            packet.is_initial_syn(),
+            input.now,
+        );
+        if table.has_affinity {
+            let ticks = self
+                .affinity_ticks
+                .get(&service)
+                .copied()
+                .unwrap_or_default();
+            let affinity = AffinityEntry {
+                backend_id: id,
+                expiry_tick: input.now + ticks,
             };
-            self.last.insert((service, packet.src), last);
+            self.affinity.insert((service, packet.src), affinity);
         }
         Ok(Some(flow))
     }
 
-    /// Where the client's last flow went, if its next one may go there.
-    fn last_backend(
+    /// Returns the backend from the client's session affinity, if that has not expired and the
+    /// backend still accepts new flows.
+    fn affinity_backend(
         &self,
         input: &Input<'_>,
         packet: &Packet,
         service: u32,
-        table: &Table,
+        table: &ModelSlotTable,
     ) -> Option<u32> {
-        let last = self.last.get(&(service, packet.src))?;
-        let open = self.backends.get(&last.backend)?.open;
-        (table.affine && open && input.now <= last.expires).then_some(last.backend)
+        let affinity = self.affinity.get(&(service, packet.src))?;
+        let accepts_new_flows = self.backends.get(&affinity.backend_id)?.accepts_new_flows;
+        (table.has_affinity && accepts_new_flows && input.now <= affinity.expiry_tick)
+            .then_some(affinity.backend_id)
     }
 
-    /// The slot whose turn it is. Each new flow takes a turn, whatever becomes of it.
-    fn turn(&mut self, index: u32, table: &Table) -> usize {
-        let turns = self.turns.entry(index).or_default();
-        let first = (*turns % table.slots.len() as u64) as usize;
-        *turns += 1;
-        first
+    /// Returns the next round-robin slot index and advances the counter. Every new flow advances
+    /// it, even if the flow then fails.
+    fn next_round_robin_slot(&mut self, index: u32, table: &ModelSlotTable) -> usize {
+        let counter = self.round_robin_counters.entry(index).or_default();
+        let slot_index = (*counter % table.slots.len() as u64) as usize;
+        *counter += 1;
+        slot_index
     }
 
-    /// Whether a local backend might take the packet as it is for another flow's.
-    fn clashes(&self, input: &Input<'_>, packet: &Packet, entry: Entry, backend: &Backend) -> bool {
+    /// Returns whether a local backend could confuse the packet with another flow if the client's
+    /// source port stayed unchanged.
+    fn has_tuple_conflict(
+        &self,
+        input: &Input<'_>,
+        packet: &Packet,
+        frontend: FrontendEntry,
+        backend: &Backend,
+    ) -> bool {
         let tuple = packet.tuple();
-        let reply = seen_by(backend, &tuple).reversed();
-        // By the frontend that replies are restored to, most connections have no record.
-        let unseen = backend.restored && tuple.sport >= LOW_PORTS;
-        packet.opens() && (entry.recorded && unseen || self.is_open(&reply, input.now))
-            || self.is_taken(&reply, &tuple, Yields::Nothing, input.now)
+        let reply = tuple_after_dnat(backend, &tuple).reversed();
+        // Most connections through the frontend that uses stateless reverse NAT have no entry, so a
+        // conflict with them cannot be ruled out.
+        let may_be_stateless = backend.stateless_rev_nat && tuple.sport >= FIRST_EPHEMERAL_PORT;
+        packet.is_initial_syn()
+            && (frontend.needs_flow_entries && may_be_stateless
+                || self.has_open_pod_ip_connection(&reply, input.now))
+            || self.is_reply_tuple_in_use(&reply, &tuple, EvictPolicy::ExpiredOrReset, input.now)
     }
 
-    /// A flow after its first packet.
-    fn started(
+    /// Builds the flow's state after its first packet, including the SNAT address and port if it
+    /// needs them.
+    fn build_new_flow(
         &mut self,
         input: &Input<'_>,
         packet: &Packet,
-        entry: Entry,
+        frontend: FrontendEntry,
         (id, backend): (u32, &Backend),
-        choices: Choices<'_>,
-    ) -> Result<Flow, Stop> {
+        program_flows: ProgramFlowLookup<'_>,
+    ) -> Result<Flow, EarlyExit> {
         let mut flow = Flow {
-            backend: id,
+            backend_id: id,
             snat: None,
-            seen: Seen::default().after_client(packet.flags()),
-            expires: 0,
+            state: ConnectionState::default().after_client_packet(packet.tcp_flags()),
+            expiry_tick: 0,
         };
-        let alone = match backend.via {
-            Some(via) => !flows::comes_by(input, packet, via)?,
+        let uses_dsr = match backend.dsr_peer {
+            Some(peer) => !flows::is_from_peer_node(input, packet, peer)?,
             None => false,
         };
-        if backend.local {
-            self.visitors.insert(packet.src);
-            if self.clashes(input, packet, entry, backend) {
-                self.note("from another port, by a frontend");
-                let to = seen_by(backend, &packet.tuple());
-                let port = self.other_port(input, packet, &to, choices)?;
+        if backend.is_local {
+            self.vip_clients.insert(packet.src);
+            if self.has_tuple_conflict(input, packet, frontend, backend) {
+                self.record_coverage("source port remapped, through a frontend");
+                let translated = tuple_after_dnat(backend, &packet.tuple());
+                let port = self.resolve_remapped_port(input, packet, &translated, program_flows)?;
                 flow.snat = Some((packet.src, port));
             }
         }
-        let restored = flow.snat.is_none() && backend.restores(entry, &packet.tuple());
-        if alone || restored {
-            flow.seen = flow.seen.after_client_alone(packet.flags());
+        let stateless_rev_nat =
+            flow.snat.is_none() && backend.uses_stateless_rev_nat(frontend, &packet.tuple());
+        if uses_dsr || stateless_rev_nat {
+            flow.state = flow.state.after_client_packet_one_way(packet.tcp_flags());
         }
-        if !alone && !backend.local {
-            flow.snat = Some(self.source(input, packet, backend, choices)?);
+        if !uses_dsr && !backend.is_local {
+            flow.snat = Some(self.resolve_snat_source(input, packet, backend, program_flows)?);
         }
-        flow.expires = input.now + flow.seen.timeout(packet.protocol == TCP);
+        flow.expiry_tick = input.now + flow.state.idle_timeout_ticks(packet.protocol == TCP);
         Ok(flow)
     }
 
-    /// Records a flow and its replies, as far as that is needed.
-    fn remember_flow(
+    /// Inserts the flow entry and the reply entry if the flow needs them, and counts the new flow.
+    fn insert_entries_if_needed(
         &mut self,
-        entry: Entry,
+        frontend: FrontendEntry,
         tuple: &Tuple,
         flow: &Flow,
-        mut records: bool,
-        opens: bool,
+        mut needs_entry: bool,
+        is_syn: bool,
         now: u32,
     ) {
-        let backend = self.backends[&flow.backend];
-        let mut replies = None;
-        if backend.local || flow.snat.is_some() {
-            let reply = self.towards(tuple, &backend, flow).reversed();
-            self.take_reply(&reply);
-            if flow.snat.is_none() && backend.restores(entry, tuple) {
-                self.note(if records {
-                    "begins restored, recorded"
+        let backend = self.backends[&flow.backend_id];
+        let mut reverse_entry = None;
+        if backend.is_local || flow.snat.is_some() {
+            let reply = self.tuple_at_backend(tuple, &backend, flow).reversed();
+            self.evict_reply_owner(&reply);
+            if flow.snat.is_none() && backend.uses_stateless_rev_nat(frontend, tuple) {
+                self.record_coverage(if needs_entry {
+                    "new tracked flow with stateless reverse NAT"
                 } else {
-                    "begins restored, without a record"
+                    "new stateless flow to a local backend"
                 });
-                if self.direct.remove(&reply).is_some() {
-                    self.note("takes a direct connection's place");
+                if self.pod_ip_connections.remove(&reply).is_some() {
+                    self.record_coverage("new flow replaces a pod IP connection");
                 }
             } else {
-                records = true;
-                let whose = Reply {
-                    flow: *tuple,
-                    backend: flow.backend,
-                    service: entry.service,
-                    fresh_until: Reply::never(now),
+                needs_entry = true;
+                let reply_entry = ReplyEntry {
+                    client_tuple: *tuple,
+                    backend_id: flow.backend_id,
+                    service_index: frontend.service_index,
+                    skip_refresh_until: ReplyEntry::expired_refresh_deadline(now),
                 };
-                replies = Some((reply, whose));
+                reverse_entry = Some((reply, reply_entry));
             }
         }
-        if records {
-            self.record(*tuple, *flow, replies);
-        } else if !backend.local {
-            self.note("begins by dsr without a record");
+        if needs_entry {
+            self.insert_flow(*tuple, *flow, reverse_entry);
+        } else if !backend.is_local {
+            self.record_coverage("new stateless DSR flow");
         }
-        // Of flows without a record only connections show that they begin.
-        if records || opens {
-            self.count(entry.service, flow.backend, |count| count.flows += 1);
+        // A stateless flow is counted only on a TCP SYN, because no other packet shows that the
+        // flow is new.
+        if needs_entry || is_syn {
+            self.update_stats(frontend.service_index, flow.backend_id, |stats| {
+                stats.flows += 1
+            });
         }
     }
 
-    /// Takes a reply tuple from the flow that has it: its client's packets would go there.
-    pub(super) fn take_reply(&mut self, reply: &Tuple) {
-        if let Some(holder) = self.holder(reply) {
-            self.flows.remove(&holder);
+    /// Removes the reply entry for a tuple and the flow that owns it. That flow's packets would
+    /// otherwise reach the backend with the same tuple as the new flow's.
+    pub(super) fn evict_reply_owner(&mut self, reply: &Tuple) {
+        if let Some(owner) = self.reply_tuple_owner(reply) {
+            self.flows.remove(&owner);
         }
         self.replies.remove(reply);
     }
 
-    /// Records a flow in the place of the one that there was, and of what led there.
-    pub(super) fn record(&mut self, tuple: Tuple, flow: Flow, replies: Option<(Tuple, Reply)>) {
-        self.replies.retain(|_, it| it.flow != tuple);
-        self.replies.extend(replies);
+    /// Inserts a flow entry and its optional reply entry, replacing any earlier entries of the same
+    /// client tuple.
+    pub(super) fn insert_flow(
+        &mut self,
+        tuple: Tuple,
+        flow: Flow,
+        reverse_entry: Option<(Tuple, ReplyEntry)>,
+    ) {
+        self.replies.retain(|_, reply| reply.client_tuple != tuple);
+        self.replies.extend(reverse_entry);
         self.flows.insert(tuple, flow);
     }
 }
 
-/// A client's packet as a local backend sees it from the client's own port.
-fn seen_by(backend: &Backend, client: &Tuple) -> Tuple {
+/// Returns the tuple that a local backend sees after DNAT, with the client's source address and
+/// port unchanged.
+fn tuple_after_dnat(backend: &Backend, client: &Tuple) -> Tuple {
     Tuple {
         dst: backend.addr.ip(),
         dport: backend.addr.port(),

@@ -1,137 +1,172 @@
-//! Packets of local backends that go without a record: whose they are. And connections that came by no
-//! frontend.
+//! Models stateless reverse NAT for local backends, and the connections to a backend's own IP
+//! address that must be exempt from it.
 
 use std::net::SocketAddr;
 
 use lb_common::Verdict;
 
 use super::{
-    Choices, Input, Plan, Stop,
-    entries::{Direct, Flow, Reply, Seen, Yields},
-    fragments::remember,
-    parse::{Fragment, Packet},
-    slots::DIRECT,
-    state::State,
+    EarlyExit, Input, Plan, ProgramFlowLookup,
+    entries::{ConnectionState, EvictPolicy, Flow, PodIpConnection, ReplyEntry},
+    fragments::store_fragment_ports,
+    parse::{FragmentPosition, Packet},
+    slots::POD_IP_BACKEND_ID,
+    state::ModelState,
 };
 use crate::wire::{SYN, TCP, Tuple};
 
-/// What a record names in place of a service.
+/// The service index in the reply entry of a connection that used no frontend.
 const NO_SERVICE: u32 = (1 << 29) - 1;
 
-/// What leaves from a local backend is restored to, where there is no record.
+/// The stateless reverse-NAT entry of a local backend: the source to write into replies that have
+/// no reply entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Primary {
-    /// The frontend; none where there must be a record.
+pub(crate) struct StatelessRevNat {
+    /// The frontend that becomes the source of replies. `None` means that every flow needs a reply
+    /// entry.
     pub(crate) frontend: Option<SocketAddr>,
-    pub(crate) backend: u32,
-    /// Whether replies without a record are restored yet.
-    pub(crate) learned: bool,
-    pub(crate) service: u32,
+    pub(crate) backend_id: u32,
+    /// Whether stateless reverse NAT is already enabled for the backend.
+    pub(crate) enabled: bool,
+    pub(crate) service_index: u32,
 }
 
-impl State {
-    /// What is known of packets from this backend.
-    pub(super) fn primary(&self, from: &Tuple) -> Option<Primary> {
-        let addr = SocketAddr::new(from.src, from.sport);
-        self.primaries.get(&(addr, from.protocol)).copied()
+impl ModelState {
+    /// Returns the stateless reverse-NAT entry of the backend that sent a packet with this tuple.
+    pub(super) fn stateless_rev_nat_entry(&self, reply: &Tuple) -> Option<StatelessRevNat> {
+        let addr = SocketAddr::new(reply.src, reply.sport);
+        self.stateless_rev_nat.get(&(addr, reply.protocol)).copied()
     }
 
-    /// The frontend that a backend's packet comes from, if its connection came by that.
-    pub(super) fn restored(&self, reply: &Tuple) -> Option<(SocketAddr, Primary)> {
-        let primary = self.primary(reply)?;
-        let frontend = primary.frontend?;
-        // Not before direct connections are known.
-        if !primary.learned {
+    /// Returns the frontend and entry to use for stateless reverse NAT of a reply. Returns `None`
+    /// if stateless reverse NAT does not apply, for example on a connection to the backend's own
+    /// address.
+    pub(super) fn stateless_rev_nat_target(
+        &self,
+        reply: &Tuple,
+    ) -> Option<(SocketAddr, StatelessRevNat)> {
+        let rev_nat = self.stateless_rev_nat_entry(reply)?;
+        let frontend = rev_nat.frontend?;
+        // Stateless reverse NAT is enabled only after the connections to the backend's own address
+        // have been learned.
+        if !rev_nat.enabled {
             return None;
         }
-        (!self.direct.contains_key(reply)).then_some((frontend, primary))
+        (!self.pod_ip_connections.contains_key(reply)).then_some((frontend, rev_nat))
     }
 
-    /// Whether a client may still have a connection to a backend by this one's own address.
-    pub(super) fn is_open(&self, reply: &Tuple, now: u32) -> bool {
-        let open = |it: &Direct| now <= it.expires && !it.seen.reset();
-        self.direct.get(reply).is_some_and(open)
+    /// Returns whether a connection to a backend's own address may still be open on this reply
+    /// tuple.
+    pub(super) fn has_open_pod_ip_connection(&self, reply: &Tuple, now: u32) -> bool {
+        let is_live = |connection: &PodIpConnection| {
+            now <= connection.expiry_tick && !connection.state.is_reset()
+        };
+        self.pod_ip_connections.get(reply).is_some_and(is_live)
     }
 
-    /// Decides over a packet to a backend's own address; none where it passes as it is. A client that
-    /// comes by frontends, too, may have a connection there that nobody has recorded.
-    pub(super) fn goes_to_backend(
+    /// Decides whether a packet to a backend's own address needs a different source port. Returns
+    /// `None` if the packet passes unchanged. A client that also uses frontends may already have a
+    /// stateless connection with the same tuple at the backend.
+    pub(super) fn decide_pod_ip_packet(
         &mut self,
         input: &Input<'_>,
         packet: &Packet,
-        choices: Choices<'_>,
-    ) -> Result<Option<(Verdict, Plan)>, Stop> {
+        program_flows: ProgramFlowLookup<'_>,
+    ) -> Result<Option<(Verdict, Plan)>, EarlyExit> {
         let (tuple, tcp, now) = (packet.tuple(), packet.protocol == TCP, input.now);
         let reply = tuple.reversed();
-        if !self.visitors.contains(&packet.src) || self.primary(&reply).is_none() {
+        if !self.vip_clients.contains(&packet.src) || self.stateless_rev_nat_entry(&reply).is_none()
+        {
             return Ok(None);
         }
-        let known = self.flows.get(&tuple).filter(|flow| {
-            let anew = packet.opens() && flow.seen.closing();
-            flow.backend == DIRECT && now <= flow.expires && !anew
+        let existing = self.flows.get(&tuple).filter(|flow| {
+            let reopens = packet.is_initial_syn() && flow.state.is_closing();
+            flow.backend_id == POD_IP_BACKEND_ID && now <= flow.expiry_tick && !reopens
         });
-        let mut flow = if let Some(flow) = known {
+        let mut flow = if let Some(flow) = existing {
             *flow
         } else {
-            let taken = match tcp {
-                true => packet.opens() && !self.is_open(&reply, now),
-                false => self.is_taken(&reply, &tuple, Yields::Closed, now),
+            let conflicts = match tcp {
+                true => packet.is_initial_syn() && !self.has_open_pod_ip_connection(&reply, now),
+                false => self.is_reply_tuple_in_use(&reply, &tuple, EvictPolicy::Closed, now),
             };
-            if !taken {
+            if !conflicts {
                 return Ok(None);
             }
-            self.note("from another port, by the backend's own address");
-            let port = self.other_port(input, packet, &tuple, choices)?;
-            let seen = Tuple {
+            self.record_coverage("source port remapped, to a pod IP");
+            let port = self.resolve_remapped_port(input, packet, &tuple, program_flows)?;
+            let backend_tuple = Tuple {
                 sport: port,
                 ..tuple
             };
-            let whose = Reply {
-                flow: tuple,
-                backend: DIRECT,
-                service: NO_SERVICE,
-                fresh_until: Reply::never(now),
+            let reply_entry = ReplyEntry {
+                client_tuple: tuple,
+                backend_id: POD_IP_BACKEND_ID,
+                service_index: NO_SERVICE,
+                skip_refresh_until: ReplyEntry::expired_refresh_deadline(now),
             };
-            self.take_reply(&seen.reversed());
+            self.evict_reply_owner(&backend_tuple.reversed());
             let flow = Flow {
-                backend: DIRECT,
+                backend_id: POD_IP_BACKEND_ID,
                 snat: Some((packet.src, port)),
-                seen: Seen::default(),
-                expires: 0,
+                state: ConnectionState::default(),
+                expiry_tick: 0,
             };
-            self.record(tuple, flow, Some((seen.reversed(), whose)));
+            self.insert_flow(tuple, flow, Some((backend_tuple.reversed(), reply_entry)));
             flow
         };
-        flow.seen = flow.seen.after_client(packet.flags());
-        flow.expires = now + flow.seen.timeout(tcp);
+        flow.state = flow.state.after_client_packet(packet.tcp_flags());
+        flow.expiry_tick = now + flow.state.idle_timeout_ticks(tcp);
         self.flows.insert(tuple, flow);
-        remember(self, packet, now);
+        store_fragment_ports(self, packet, now);
         let sport = flow.snat.map_or(tuple.sport, |(_, port)| port);
-        let to = Tuple { sport, ..tuple };
-        Ok(Some((Verdict::ForwardLocal, Plan::Deliver(to))))
+        let translated = Tuple { sport, ..tuple };
+        Ok(Some((
+            Verdict::ForwardLocal,
+            Plan::RewriteAndPass(translated),
+        )))
     }
 
-    /// Notes that a client speaks to a backend by the backend's own address.
-    pub(super) fn note_direct(&mut self, packet: &Packet, now: u32) {
+    /// Tracks a client's TCP packet to a local backend's own address, so that the replies are
+    /// exempt from stateless reverse NAT.
+    pub(super) fn track_pod_ip_packet(&mut self, packet: &Packet, now: u32) {
         let reply = packet.tuple().reversed();
-        let known = self.primary(&reply).is_some();
-        if packet.protocol == TCP && packet.fragment != Fragment::Later && known {
-            self.goes_direct(reply, packet, now);
+        let is_local_backend = self.stateless_rev_nat_entry(&reply).is_some();
+        if packet.protocol == TCP
+            && packet.fragment != FragmentPosition::NonFirst
+            && is_local_backend
+        {
+            self.update_pod_ip_connection(reply, packet, now);
         }
     }
 
-    /// Takes a packet for one of the client of a connection that came by no frontend.
-    pub(super) fn goes_direct(&mut self, reply: Tuple, packet: &Packet, now: u32) {
-        let before = self.direct.get(&reply).copied().unwrap_or_default();
-        let anew = packet.flags() & SYN != 0 && before.seen.closing();
-        let before = if anew { Seen::default() } else { before.seen };
-        let seen = before.after_client_alone(packet.flags());
-        // The backend of one that its client has ended may have an hour to think.
-        let silence = match seen.closing() && !seen.reset() {
-            true => 3600,
-            false => seen.timeout(true),
+    /// Creates or refreshes the entry of a connection that uses no frontend. `packet` comes from
+    /// the side that opened the connection.
+    pub(super) fn update_pod_ip_connection(&mut self, reply: Tuple, packet: &Packet, now: u32) {
+        let previous = self
+            .pod_ip_connections
+            .get(&reply)
+            .copied()
+            .unwrap_or_default();
+        let reopens = packet.tcp_flags() & SYN != 0 && previous.state.is_closing();
+        let previous = if reopens {
+            ConnectionState::default()
+        } else {
+            previous.state
         };
-        let expires = now + silence;
-        self.direct.insert(reply, Direct { seen, expires });
+        let state = previous.after_client_packet_one_way(packet.tcp_flags());
+        // After the client's FIN, the backend may stay silent for up to an hour before it responds.
+        let timeout = match state.is_closing() && !state.is_reset() {
+            true => 3600,
+            false => state.idle_timeout_ticks(true),
+        };
+        let expires = now + timeout;
+        self.pod_ip_connections.insert(
+            reply,
+            PodIpConnection {
+                state,
+                expiry_tick: expires,
+            },
+        );
     }
 }

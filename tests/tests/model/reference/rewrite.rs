@@ -1,94 +1,113 @@
-//! Packet → the bytes that leave: rewritten in place, or an answer made of them.
+//! Builds the expected output frame, either by rewriting the input or by generating a response to
+//! it.
 
 use std::net::IpAddr;
 
-use super::parse::{Body, Fragment, Packet, Quote};
+use super::parse::{FragmentPosition, Packet, Payload, QuotedPacket};
 use crate::{
-    common::frame::{Parts, seal},
+    common::frame::{FrameSpec, write_l4_checksum},
     wire::{
-        ACK, FIN, ICMP, ICMPV6, RST, SYN, TCP, Tuple, UDP, address_offsets, get16, get32, pseudo,
-        put_ip, put16, put32, renewed, renewed_udp, sum,
+        ACK, FIN, ICMP, ICMPV6, RST, SYN, TCP, Tuple, UDP, address_offsets, pseudo_header_sum,
+        put_ip, read_be16, read_be32, sum, updated_checksum, updated_udp_checksum, write_be16,
+        write_be32,
     },
 };
 
-/// TTL of what the balancer itself originates.
-const TTL: u8 = 64;
+/// The TTL of packets that the load balancer generates itself.
+const RESPONSE_TTL: u8 = 64;
 
-/// Bytes that leave. At `loose` offsets stands a checksum that came in as -0 (0xffff),
-/// which may leave as either zero.
+/// The expected output frame. A checksum field that arrived as -0 (0xffff) may leave as either
+/// 0x0000 or 0xffff, and `either_zero_offsets` lists the offsets of such fields.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Output {
+pub(crate) struct ExpectedFrame {
     pub(crate) bytes: Vec<u8>,
-    pub(crate) loose: Vec<usize>,
+    pub(crate) either_zero_offsets: Vec<usize>,
 }
 
-impl Output {
-    pub(crate) fn of(bytes: &[u8]) -> Self {
+impl ExpectedFrame {
+    pub(crate) fn from_bytes(bytes: &[u8]) -> Self {
         Self {
             bytes: bytes.to_vec(),
-            loose: Vec::new(),
+            either_zero_offsets: Vec::new(),
         }
     }
 
-    fn note(&mut self, at: usize) {
-        if get16(&self.bytes, at) == 0xffff {
-            self.loose.push(at);
+    fn allow_either_zero_checksum(&mut self, offset: usize) {
+        if read_be16(&self.bytes, offset) == 0xffff {
+            self.either_zero_offsets.push(offset);
         }
     }
 }
 
-/// New addresses, ports and TTL; whatever checksum covers them follows.
-pub(crate) fn rewrite(frame: &[u8], packet: &Packet, to: &Tuple, ttl: u8) -> Output {
-    let mut out = Output::of(frame);
-    network(&mut out, packet, to.src, to.dst, ttl);
-    if packet.fragment == Fragment::Later {
-        return out;
+/// Rewrites the packet's addresses, ports and TTL, and updates the checksums that cover them.
+pub(crate) fn rewrite_packet(
+    frame: &[u8],
+    packet: &Packet,
+    translated: &Tuple,
+    ttl: u8,
+) -> ExpectedFrame {
+    let mut output = ExpectedFrame::from_bytes(frame);
+    rewrite_ip_header(&mut output, packet, translated.src, translated.dst, ttl);
+    if packet.fragment == FragmentPosition::NonFirst {
+        return output;
     }
-    let (l4, end) = (packet.l4, packet.end);
+    let (l4, end) = (packet.l4_offset, packet.end_offset);
     let field = match packet.protocol {
         TCP => Some(l4 + 16),
         UDP => Some(l4 + 6),
         _ => None,
     };
-    let covered = |bytes: &[u8], src, dst| {
+    let covered_sum = |bytes: &[u8], src, dst| {
         let mut bytes = bytes[l4..end].to_vec();
         if let Some(field) = field {
-            put16(&mut bytes, field - l4, 0);
+            write_be16(&mut bytes, field - l4, 0);
         }
-        pseudo(src, dst, packet.protocol, end - l4) + sum(&bytes)
+        pseudo_header_sum(src, dst, packet.protocol, end - l4) + sum(&bytes)
     };
-    let before = covered(&out.bytes, packet.src, packet.dst);
-    put16(&mut out.bytes, l4, to.sport);
-    put16(&mut out.bytes, l4 + 2, to.dport);
-    let after = covered(&out.bytes, to.src, to.dst);
-    if let Some(at) = field {
-        renew(&mut out, at, packet.protocol, before, after);
+    let old_sum = covered_sum(&output.bytes, packet.src, packet.dst);
+    write_be16(&mut output.bytes, l4, translated.sport);
+    write_be16(&mut output.bytes, l4 + 2, translated.dport);
+    let new_sum = covered_sum(&output.bytes, translated.src, translated.dst);
+    if let Some(offset) = field {
+        update_l4_checksum(&mut output, offset, packet.protocol, old_sum, new_sum);
     }
-    out
+    output
 }
 
-/// Brings a transport checksum up to date.
-fn renew(out: &mut Output, at: usize, protocol: u8, before: u32, after: u32) {
-    let old = get16(&out.bytes, at);
+/// Updates the transport checksum at `offset` after the sum of the covered data has changed.
+fn update_l4_checksum(
+    output: &mut ExpectedFrame,
+    offset: usize,
+    protocol: u8,
+    old_sum: u32,
+    new_sum: u32,
+) {
+    let old = read_be16(&output.bytes, offset);
     let new = if protocol == UDP {
-        renewed_udp(old, before % 0xffff, after % 0xffff)
+        updated_udp_checksum(old, old_sum % 0xffff, new_sum % 0xffff)
     } else {
-        out.note(at);
-        renewed(old, before % 0xffff, after % 0xffff)
+        output.allow_either_zero_checksum(offset);
+        updated_checksum(old, old_sum % 0xffff, new_sum % 0xffff)
     };
-    put16(&mut out.bytes, at, new);
+    write_be16(&mut output.bytes, offset, new);
 }
 
-/// New addresses and TTL of the network header.
-fn network(out: &mut Output, packet: &Packet, src: IpAddr, dst: IpAddr, ttl: u8) {
-    let l3 = packet.l3;
-    if packet.v6 {
-        out.bytes[l3 + 7] = ttl;
-        put_ip(&mut out.bytes, l3 + 8, src);
-        put_ip(&mut out.bytes, l3 + 24, dst);
+/// Writes new addresses and a new TTL into the IP header.
+fn rewrite_ip_header(
+    output: &mut ExpectedFrame,
+    packet: &Packet,
+    src: IpAddr,
+    dst: IpAddr,
+    ttl: u8,
+) {
+    let l3 = packet.l3_offset;
+    if packet.is_ipv6 {
+        output.bytes[l3 + 7] = ttl;
+        put_ip(&mut output.bytes, l3 + 8, src);
+        put_ip(&mut output.bytes, l3 + 24, dst);
     } else {
-        let l4 = packet.l4;
-        ipv4_header(out, l3, l4, |bytes| {
+        let l4 = packet.l4_offset;
+        edit_ipv4_header(output, l3, l4, |bytes| {
             bytes[l3 + 8] = ttl;
             put_ip(bytes, l3 + 12, src);
             put_ip(bytes, l3 + 16, dst);
@@ -96,152 +115,188 @@ fn network(out: &mut Output, packet: &Packet, src: IpAddr, dst: IpAddr, ttl: u8)
     }
 }
 
-/// Changes an IPv4 header from `l3` to `l4` with its checksum.
-fn ipv4_header(out: &mut Output, l3: usize, l4: usize, change: impl FnOnce(&mut Vec<u8>)) {
+/// Applies `change` to the IPv4 header between offsets `l3` and `l4`, and updates the header
+/// checksum.
+fn edit_ipv4_header(
+    output: &mut ExpectedFrame,
+    l3: usize,
+    l4: usize,
+    change: impl FnOnce(&mut Vec<u8>),
+) {
     let field = l3 + 10;
-    let covered = |bytes: &[u8]| (sum(&bytes[l3..field]) + sum(&bytes[field + 2..l4])) % 0xffff;
-    out.note(field);
-    let before = covered(&out.bytes);
-    change(&mut out.bytes);
-    let new = renewed(get16(&out.bytes, field), before, covered(&out.bytes));
-    put16(&mut out.bytes, field, new);
+    let covered_sum = |bytes: &[u8]| (sum(&bytes[l3..field]) + sum(&bytes[field + 2..l4])) % 0xffff;
+    output.allow_either_zero_checksum(field);
+    let old_sum = covered_sum(&output.bytes);
+    change(&mut output.bytes);
+    let new = updated_checksum(
+        read_be16(&output.bytes, field),
+        old_sum,
+        covered_sum(&output.bytes),
+    );
+    write_be16(&mut output.bytes, field, new);
 }
 
-/// An ICMP error with new outer addresses, and `quoted` as what it is about (RFC 5508
-/// section 4: outer and quoted headers alike).
-pub(crate) fn translate(
+/// Translates an ICMP error: sets the outer addresses and rewrites the quoted packet to the tuple
+/// `quoted`. RFC 5508 section 4 requires translating both headers.
+pub(crate) fn translate_icmp_error(
     frame: &[u8],
     packet: &Packet,
-    to: (IpAddr, IpAddr),
+    outer_addrs: (IpAddr, IpAddr),
     ttl: u8,
-    quote: &Quote,
+    quote: &QuotedPacket,
     quoted: &Tuple,
-) -> Output {
-    let mut out = Output::of(frame);
-    let field = packet.l4 + 2;
-    let message = |bytes: &[u8], src, dst| {
-        let text = sum(&bytes[packet.l4..field]) + sum(&bytes[field + 2..packet.end]);
-        let addresses = if packet.v6 {
-            pseudo(src, dst, ICMPV6, packet.end - packet.l4)
+) -> ExpectedFrame {
+    let mut output = ExpectedFrame::from_bytes(frame);
+    let field = packet.l4_offset + 2;
+    let message_sum = |bytes: &[u8], src, dst| {
+        let body_sum =
+            sum(&bytes[packet.l4_offset..field]) + sum(&bytes[field + 2..packet.end_offset]);
+        let addresses = if packet.is_ipv6 {
+            pseudo_header_sum(src, dst, ICMPV6, packet.end_offset - packet.l4_offset)
         } else {
             0
         };
-        (text + addresses) % 0xffff
+        (body_sum + addresses) % 0xffff
     };
-    let before = message(&out.bytes, packet.src, packet.dst);
-    requote(&mut out, packet, quote, quoted);
-    network(&mut out, packet, to.0, to.1, ttl);
-    let after = message(&out.bytes, to.0, to.1);
-    out.note(field);
-    let new = renewed(get16(&out.bytes, field), before, after);
-    put16(&mut out.bytes, field, new);
-    out
+    let old_sum = message_sum(&output.bytes, packet.src, packet.dst);
+    rewrite_quoted_packet(&mut output, packet, quote, quoted);
+    rewrite_ip_header(&mut output, packet, outer_addrs.0, outer_addrs.1, ttl);
+    let new_sum = message_sum(&output.bytes, outer_addrs.0, outer_addrs.1);
+    output.allow_either_zero_checksum(field);
+    let new = updated_checksum(read_be16(&output.bytes, field), old_sum, new_sum);
+    write_be16(&mut output.bytes, field, new);
+    output
 }
 
-/// Rewrites the quoted packet. Of its transport checksum only the change of addresses
-/// and ports can be known, since the quote ends early.
-fn requote(out: &mut Output, packet: &Packet, quote: &Quote, quoted: &Tuple) {
+/// Rewrites the packet quoted in an ICMP error. Its transport checksum can only be updated
+/// incrementally, because the quote may be truncated.
+fn rewrite_quoted_packet(
+    output: &mut ExpectedFrame,
+    packet: &Packet,
+    quote: &QuotedPacket,
+    quoted: &Tuple,
+) {
     let old = &quote.tuple;
-    let (src, dst) = address_offsets(packet.v6);
-    let set = |bytes: &mut Vec<u8>| {
-        put_ip(bytes, quote.l3 + src, quoted.src);
-        put_ip(bytes, quote.l3 + dst, quoted.dst);
+    let (src, dst) = address_offsets(packet.is_ipv6);
+    let set_addresses = |bytes: &mut Vec<u8>| {
+        put_ip(bytes, quote.l3_offset + src, quoted.src);
+        put_ip(bytes, quote.l3_offset + dst, quoted.dst);
     };
-    if packet.v6 {
-        set(&mut out.bytes);
+    if packet.is_ipv6 {
+        set_addresses(&mut output.bytes);
     } else {
-        ipv4_header(out, quote.l3, quote.l4, set);
+        edit_ipv4_header(output, quote.l3_offset, quote.l4_offset, set_addresses);
     }
-    put16(&mut out.bytes, quote.l4, quoted.sport);
-    put16(&mut out.bytes, quote.l4 + 2, quoted.dport);
-    let at = match old.protocol {
-        TCP => quote.l4 + 16,
-        UDP => quote.l4 + 6,
+    write_be16(&mut output.bytes, quote.l4_offset, quoted.sport);
+    write_be16(&mut output.bytes, quote.l4_offset + 2, quoted.dport);
+    let offset = match old.protocol {
+        TCP => quote.l4_offset + 16,
+        UDP => quote.l4_offset + 6,
         _ => return,
     };
-    if at + 2 <= packet.end {
-        let parts = |tuple: &Tuple| {
+    if offset + 2 <= packet.end_offset {
+        let tuple_sum = |tuple: &Tuple| {
             let ports = u32::from(tuple.sport) + u32::from(tuple.dport);
-            pseudo(tuple.src, tuple.dst, 0, 0) + ports
+            pseudo_header_sum(tuple.src, tuple.dst, 0, 0) + ports
         };
-        renew(out, at, old.protocol, parts(old), parts(quoted));
+        update_l4_checksum(
+            output,
+            offset,
+            old.protocol,
+            tuple_sum(old),
+            tuple_sum(quoted),
+        );
     }
 }
 
-/// The reply to a ping.
-pub(crate) fn echo(frame: &[u8], packet: &Packet) -> Output {
-    let mut out = Output::of(frame);
-    swap_stations(&mut out.bytes);
-    network(&mut out, packet, packet.dst, packet.src, TTL);
-    let (l4, field) = (packet.l4, packet.l4 + 2);
-    out.note(field);
-    let before = sum(&out.bytes[l4..field]);
-    out.bytes[l4] = if packet.v6 { 129 } else { 0 };
-    let after = sum(&out.bytes[l4..field]);
-    // Of the words only this one changed; what is right stays right.
-    let change = (u32::from(get16(&out.bytes, field)) + before + 0xffff - after) % 0xffff;
-    put16(&mut out.bytes, field, change as u16);
-    out
+/// Builds the ICMP echo reply for an echo request.
+pub(crate) fn build_echo_reply(frame: &[u8], packet: &Packet) -> ExpectedFrame {
+    let mut output = ExpectedFrame::from_bytes(frame);
+    swap_mac_addresses(&mut output.bytes);
+    rewrite_ip_header(&mut output, packet, packet.dst, packet.src, RESPONSE_TTL);
+    let (l4, field) = (packet.l4_offset, packet.l4_offset + 2);
+    output.allow_either_zero_checksum(field);
+    let old_sum = sum(&output.bytes[l4..field]);
+    output.bytes[l4] = if packet.is_ipv6 { 129 } else { 0 };
+    let new_sum = sum(&output.bytes[l4..field]);
+    // Only the word with the type and code changed, so an incremental update keeps a valid checksum
+    // valid.
+    let new_checksum =
+        (u32::from(read_be16(&output.bytes, field)) + old_sum + 0xffff - new_sum) % 0xffff;
+    write_be16(&mut output.bytes, field, new_checksum as u16);
+    output
 }
 
-fn swap_stations(frame: &mut [u8]) {
-    for at in 0..6 {
-        frame.swap(at, at + 6);
+fn swap_mac_addresses(frame: &mut [u8]) {
+    for offset in 0..6 {
+        frame.swap(offset, offset + 6);
     }
 }
 
-/// A frame around `message`, from the packet's destination to its source.
-fn answer(frame: &[u8], packet: &Packet, protocol: u8, mut message: Vec<u8>) -> Vec<u8> {
-    seal(packet.dst, packet.src, protocol, &mut message);
-    let answer = Parts {
+/// Builds a response frame that carries `message` from the packet's destination back to its source.
+fn build_response_frame(
+    frame: &[u8],
+    packet: &Packet,
+    protocol: u8,
+    mut message: Vec<u8>,
+) -> Vec<u8> {
+    write_l4_checksum(packet.dst, packet.src, protocol, &mut message);
+    let response = FrameSpec {
         protocol,
-        ttl: TTL,
-        message,
-        ..Parts::new([[0; 6]; 2], packet.dst, packet.src)
+        ttl: RESPONSE_TTL,
+        ip_payload: message,
+        ..FrameSpec::new([[0; 6]; 2], packet.dst, packet.src)
     };
-    // Behind the tags that it came with.
-    let mut out = frame[..packet.l3].to_vec();
-    swap_stations(&mut out);
-    out.extend(answer.packet());
-    out
+    // Keep the VLAN tags of the incoming frame.
+    let mut output = frame[..packet.l3_offset].to_vec();
+    swap_mac_addresses(&mut output);
+    output.extend(response.build_ip_packet());
+    output
 }
 
-/// The RST that a closed port sends (RFC 9293 section 3.10.7.1).
-pub(crate) fn reset(frame: &[u8], packet: &Packet) -> Vec<u8> {
-    let Body::Ports {
+/// Builds the TCP RST that a closed port sends in response to the packet (RFC 9293 section
+/// 3.10.7.1).
+pub(crate) fn build_tcp_reset(frame: &[u8], packet: &Packet) -> Vec<u8> {
+    let Payload::Transport {
         sport,
         dport,
         flags,
-        len,
-    } = packet.body
+        header_len,
+    } = packet.payload
     else {
         unreachable!("TCP has ports")
     };
     let mut tcp = vec![0; 20];
-    put16(&mut tcp, 0, dport);
-    put16(&mut tcp, 2, sport);
+    write_be16(&mut tcp, 0, dport);
+    write_be16(&mut tcp, 2, sport);
     tcp[12] = 5 << 4;
     if flags & ACK != 0 {
-        put32(&mut tcp, 4, get32(frame, packet.l4 + 8));
+        write_be32(&mut tcp, 4, read_be32(frame, packet.l4_offset + 8));
         tcp[13] = RST;
     } else {
-        let data = packet.end - packet.l4 - len;
-        let occupied = data + usize::from(flags & SYN != 0) + usize::from(flags & FIN != 0);
-        let next = get32(frame, packet.l4 + 4).wrapping_add(occupied as u32);
-        put32(&mut tcp, 8, next);
+        let data_len = packet.end_offset - packet.l4_offset - header_len;
+        let sequence_len = data_len + usize::from(flags & SYN != 0) + usize::from(flags & FIN != 0);
+        let ack_number = read_be32(frame, packet.l4_offset + 4).wrapping_add(sequence_len as u32);
+        write_be32(&mut tcp, 8, ack_number);
         tcp[13] = RST | ACK;
     }
-    answer(frame, packet, TCP, tcp)
+    build_response_frame(frame, packet, TCP, tcp)
 }
 
-/// An ICMP error about the packet, quoting so much of it that the error has 576 bytes, or for IPv6
-/// 1280.
-pub(crate) fn error(frame: &[u8], packet: &Packet, kind: u8, code: u8, word: u32) -> Vec<u8> {
-    let room = if packet.v6 { 1280 - 48 } else { 576 - 28 };
-    let quoted = &frame[packet.l3..packet.end.min(packet.l3 + room)];
-    let mut message = vec![kind, code, 0, 0, 0, 0, 0, 0];
-    put32(&mut message, 4, word);
+/// Builds an ICMP error about the packet. The quote is truncated so that the error is at most 576
+/// bytes for IPv4 or 1,280 bytes for IPv6.
+pub(crate) fn build_icmp_error(
+    frame: &[u8],
+    packet: &Packet,
+    icmp_type: u8,
+    code: u8,
+    rest_of_header: u32,
+) -> Vec<u8> {
+    let max_quote_len = if packet.is_ipv6 { 1280 - 48 } else { 576 - 28 };
+    let quoted = &frame[packet.l3_offset..packet.end_offset.min(packet.l3_offset + max_quote_len)];
+    let mut message = vec![icmp_type, code, 0, 0, 0, 0, 0, 0];
+    write_be32(&mut message, 4, rest_of_header);
     message.extend(quoted);
-    let protocol = if packet.v6 { ICMPV6 } else { ICMP };
-    answer(frame, packet, protocol, message)
+    let protocol = if packet.is_ipv6 { ICMPV6 } else { ICMP };
+    build_response_frame(frame, packet, protocol, message)
 }

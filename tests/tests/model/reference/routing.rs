@@ -1,111 +1,131 @@
-//! Where a packet leaves, and whether it can.
+//! Models next-hop resolution, and the TTL, MTU and interface checks before a packet is forwarded.
 
 use std::net::IpAddr;
 
 use lb_common::{Hook, Verdict};
 
-use super::{Decided, Input, Plan, Stop, Way, parse::Packet, snat::unspecified};
+use super::{Decision, EarlyExit, Input, NextHop, Plan, parse::Packet, snat::unspecified_address};
 use crate::{
-    node::{self, Device, Unroutable},
+    node::{self, Device, RouteError},
     wire::Tuple,
 };
 
-/// Plans to send a packet on.
-pub(super) fn send(input: &Input<'_>, packet: &Packet, to: Tuple, verdict: Verdict) -> Decided {
-    leave(input, packet, to, verdict, |way| Plan::Send(to, way))
-}
-
-/// Plans to hand a packet over to the peer that has this address.
-pub(super) fn hand_over(
+/// Plans to rewrite a packet to the tuple `translated` and forward it.
+pub(super) fn plan_nat_forward(
     input: &Input<'_>,
     packet: &Packet,
-    via: IpAddr,
+    translated: Tuple,
     verdict: Verdict,
-) -> Decided {
-    let (verdict, plan) = leave(input, packet, towards(packet, via), verdict, Plan::HandOver)?;
+) -> Decision {
+    plan_forward(input, packet, translated, verdict, |next_hop| {
+        Plan::RewriteAndForward(translated, next_hop)
+    })
+}
+
+/// Plans to forward a packet by DSR to the node at `peer`.
+pub(super) fn plan_dsr_forward(
+    input: &Input<'_>,
+    packet: &Packet,
+    peer: IpAddr,
+    verdict: Verdict,
+) -> Decision {
+    let (verdict, plan) = plan_forward(
+        input,
+        packet,
+        peer_lookup_tuple(packet, peer),
+        verdict,
+        Plan::ForwardDsr,
+    )?;
     match plan {
-        Plan::HandOver(way) if way.link == [0; 6] => Err(Verdict::NoPeer.into()),
-        Plan::HandOver(way) if !way.device.attached => Err(Verdict::NoDevice.into()),
+        Plan::ForwardDsr(next_hop) if next_hop.mac == [0; 6] => Err(Verdict::NoPeer.into()),
+        Plan::ForwardDsr(next_hop) if !next_hop.device.naru_attached => {
+            Err(Verdict::NoDevice.into())
+        }
         plan => Ok((verdict, plan)),
     }
 }
 
-/// What the way to a peer is asked by.
-pub(super) fn towards(packet: &Packet, via: IpAddr) -> Tuple {
+/// Returns the tuple for the FIB lookup of the route to `peer`.
+pub(super) fn peer_lookup_tuple(packet: &Packet, peer: IpAddr) -> Tuple {
     let tuple = packet.tuple();
-    let src = if tuple.src.is_ipv6() == via.is_ipv6() {
+    let src = if tuple.src.is_ipv6() == peer.is_ipv6() {
         tuple.src
     } else {
-        unspecified(via.is_ipv6())
+        unspecified_address(peer.is_ipv6())
     };
     Tuple {
         src,
-        dst: via,
+        dst: peer,
         ..tuple
     }
 }
 
-/// The way of an answer to what another node has sent on: not back there.
-pub(super) fn way_back(
+/// Resolves the next hop for a RST or ICMP error about a packet that another node forwarded. The
+/// response is routed to the client instead of being sent back to that node. Returns `None` for all
+/// other packets and plans.
+pub(super) fn route_response(
     input: &Input<'_>,
     packet: &Packet,
     plan: &Plan,
-) -> Result<Option<Way>, Stop> {
-    let answers = matches!(plan, Plan::Reset | Plan::Unreachable | Plan::TooBig(_));
-    if !answers || !input.is_sent_on(packet) {
+) -> Result<Option<NextHop>, EarlyExit> {
+    let is_response = matches!(
+        plan,
+        Plan::SendTcpReset | Plan::SendPortUnreachable | Plan::SendPacketTooBig(_)
+    );
+    if !is_response || !input.is_forwarded_by_peer(packet) {
         return Ok(None);
     }
-    let route = routed(input.device, &packet.tuple().reversed())?;
-    let back = route.device.name == input.device.name;
-    let reaches = back || route.device.attached && route.device.native;
-    if input.hook == Hook::Xdp && (route.neighbour.is_none() || !reaches) {
+    let route = route_or_verdict(input.device, &packet.tuple().reversed())?;
+    let same_interface = route.device.name == input.device.name;
+    let xdp_can_send = same_interface || route.device.naru_attached && route.device.native_xdp;
+    if input.hook == Hook::Xdp && (route.next_hop_mac.is_none() || !xdp_can_send) {
         return Err(Verdict::LeftToTc.into());
     }
-    Ok(Some(Way {
+    Ok(Some(NextHop {
         device: route.device,
-        link: route.neighbour.unwrap_or_default(),
+        mac: route.next_hop_mac.unwrap_or_default(),
     }))
 }
 
-fn leave(
+fn plan_forward(
     input: &Input<'_>,
     packet: &Packet,
-    to: Tuple,
+    lookup_tuple: Tuple,
     verdict: Verdict,
-    plan: impl Fn(Way) -> Plan,
-) -> Decided {
+    make_plan: impl Fn(NextHop) -> Plan,
+) -> Decision {
     if packet.ttl <= 1 {
         return Err(Verdict::TtlExpired.into());
     }
-    let route = routed(input.device, &to)?;
+    let route = route_or_verdict(input.device, &lookup_tuple)?;
     let xdp = input.hook == Hook::Xdp;
-    let fits = packet.end - packet.l3 <= route.device.mtu;
-    if !fits && !xdp {
-        return if packet.whole {
-            Ok((Verdict::TooBig, Plan::TooBig(route.device.mtu)))
+    let fits_mtu = packet.end_offset - packet.l3_offset <= route.device.mtu;
+    if !fits_mtu && !xdp {
+        return if packet.dont_fragment {
+            Ok((Verdict::TooBig, Plan::SendPacketTooBig(route.device.mtu)))
         } else {
             Err(Verdict::Uncut.into())
         };
     }
-    let back = route.device.name == input.device.name;
-    let reaches = back || route.device.attached && route.device.native;
-    let link = match route.neighbour {
-        Some(link) => link,
+    let same_interface = route.device.name == input.device.name;
+    let xdp_can_send = same_interface || route.device.naru_attached && route.device.native_xdp;
+    let mac = match route.next_hop_mac {
+        Some(mac) => mac,
         None if xdp => return Err(Verdict::LeftToTc.into()),
         None => [0; 6],
     };
-    if xdp && (!fits || !reaches || packet.l3 != 14) {
+    if xdp && (!fits_mtu || !xdp_can_send || packet.l3_offset != 14) {
         return Err(Verdict::LeftToTc.into());
     }
     let device = route.device;
-    Ok((verdict, plan(Way { device, link })))
+    Ok((verdict, make_plan(NextHop { device, mac })))
 }
 
-pub(super) fn routed(ingress: &Device, to: &Tuple) -> Result<node::Route, Stop> {
-    node::route(ingress, to.src, to.dst).map_err(|why| {
-        Stop::Verdict(match why {
-            Unroutable::NoRoute => Verdict::NoRoute,
-            Unroutable::ForwardingOff => Verdict::ForwardingOff,
+pub(super) fn route_or_verdict(ingress: &Device, tuple: &Tuple) -> Result<node::Route, EarlyExit> {
+    node::lookup_route(ingress, tuple.src, tuple.dst).map_err(|error| {
+        EarlyExit::Verdict(match error {
+            RouteError::NoRoute => Verdict::NoRoute,
+            RouteError::ForwardingOff => Verdict::ForwardingOff,
         })
     })
 }

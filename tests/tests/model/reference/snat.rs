@@ -1,4 +1,4 @@
-//! Where `nat` flows come from, as their backends see it.
+//! Models SNAT: validates the source address and port that the program chooses for a flow.
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
@@ -8,16 +8,16 @@ use std::{
 use lb_common::Verdict;
 
 use super::{
-    Choices, Input, Stop,
-    entries::Yields,
+    EarlyExit, Input, ProgramFlowLookup,
+    entries::EvictPolicy,
     parse::Packet,
-    routing::routed,
-    state::{Backend, FIRST_PORT, LAST_PORT, LOW_PORTS, State},
+    routing::route_or_verdict,
+    state::{Backend, FIRST_EPHEMERAL_PORT, FIRST_SNAT_PORT, LAST_SNAT_PORT, ModelState},
 };
 use crate::wire::{SCTP, Tuple};
 
-/// The bytes 0, where no address is known yet.
-pub(super) fn unspecified(v6: bool) -> IpAddr {
+/// Returns the all-zeros address of a family, for route lookups without a known source.
+pub(super) fn unspecified_address(v6: bool) -> IpAddr {
     if v6 {
         Ipv6Addr::UNSPECIFIED.into()
     } else {
@@ -25,97 +25,126 @@ pub(super) fn unspecified(v6: bool) -> IpAddr {
     }
 }
 
-impl State {
-    /// Address and port that a new `nat` flow is sent from: the program's choice among
-    /// those that are free.
-    pub(super) fn source(
+impl ModelState {
+    /// Returns the SNAT address and port of a new `nat` flow. The address belongs to the egress
+    /// interface. The port is the program's choice, validated by the model.
+    pub(super) fn resolve_snat_source(
         &self,
         input: &Input<'_>,
         packet: &Packet,
         backend: &Backend,
-        choices: Choices<'_>,
-    ) -> Result<(IpAddr, u16), Stop> {
+        program_flows: ProgramFlowLookup<'_>,
+    ) -> Result<(IpAddr, u16), EarlyExit> {
         let tuple = packet.tuple();
-        let to = Tuple {
-            src: unspecified(packet.v6),
+        let backend_tuple = Tuple {
+            src: unspecified_address(packet.is_ipv6),
             dst: backend.addr.ip(),
             dport: backend.addr.port(),
             ..tuple
         };
-        let device = routed(input.device, &to)?.device;
-        if !device.attached || packet.v6 && !device.snat_v6 {
+        let device = route_or_verdict(input.device, &backend_tuple)?.device;
+        if !device.naru_attached || packet.is_ipv6 && !device.has_ipv6_snat {
             return Err(Verdict::NoDevice.into());
         }
-        let src = if packet.v6 {
-            device.v6.into()
+        let src = if packet.is_ipv6 {
+            device.ipv6_addr.into()
         } else {
-            device.v4.into()
+            device.ipv4_addr.into()
         };
-        let from = Tuple { src, ..to };
-        let port = self.free_port(input, packet, &from, FIRST_PORT..=LAST_PORT, choices)?;
+        let snat_tuple = Tuple {
+            src,
+            ..backend_tuple
+        };
+        let port = self.validate_chosen_port(
+            input,
+            packet,
+            &snat_tuple,
+            FIRST_SNAT_PORT..=LAST_SNAT_PORT,
+            program_flows,
+        )?;
         Ok((src, port))
     }
 
-    /// The port that a flow comes from which a local backend, that sees it as `to`, would take for
-    /// another one of the same client.
-    pub(super) fn other_port(
+    /// Returns the replacement source port for a flow whose tuple at a local backend would collide
+    /// with another flow of the same client.
+    pub(super) fn resolve_remapped_port(
         &self,
         input: &Input<'_>,
         packet: &Packet,
-        to: &Tuple,
-        choices: Choices<'_>,
-    ) -> Result<u16, Stop> {
-        self.free_port(input, packet, to, 1024..=LOW_PORTS - 1, choices)
+        backend_tuple: &Tuple,
+        program_flows: ProgramFlowLookup<'_>,
+    ) -> Result<u16, EarlyExit> {
+        self.validate_chosen_port(
+            input,
+            packet,
+            backend_tuple,
+            1024..=FIRST_EPHEMERAL_PORT - 1,
+            program_flows,
+        )
     }
 
-    /// The program's choice among the ports of a range by which a backend would see the packet as
-    /// `from`.
-    fn free_port(
+    /// Returns the source port that the program chose for `snat_tuple`, after checking that the
+    /// port is within `range` and available. Fails with `PortsExhausted` if no port is available.
+    fn validate_chosen_port(
         &self,
         input: &Input<'_>,
         packet: &Packet,
-        from: &Tuple,
+        snat_tuple: &Tuple,
         range: RangeInclusive<u16>,
-        choices: Choices<'_>,
-    ) -> Result<u16, Stop> {
+        program_flows: ProgramFlowLookup<'_>,
+    ) -> Result<u16, EarlyExit> {
         let tuple = packet.tuple();
-        let taken = |port: u16, yields: Yields| {
+        let is_in_use = |port: u16, policy: EvictPolicy| {
             let sent = Tuple {
                 sport: port,
-                ..*from
+                ..*snat_tuple
             };
             let reply = sent.reversed();
-            self.is_taken(&reply, &tuple, yields, input.now) || self.is_open(&reply, input.now)
+            self.is_reply_tuple_in_use(&reply, &tuple, policy, input.now)
+                || self.has_open_pod_ip_connection(&reply, input.now)
         };
-        // SCTP's checksum covers the ports, so the client's own stays.
-        let (range, least) = if packet.protocol == SCTP {
-            (tuple.sport..=tuple.sport, Yields::Nothing)
+        // The SCTP checksum covers the ports and is not updated, so the client's port must stay
+        // unchanged.
+        let (range, widest_policy) = if packet.protocol == SCTP {
+            (tuple.sport..=tuple.sport, EvictPolicy::ExpiredOrReset)
         } else {
-            (range, Yields::Unassured)
+            (range, EvictPolicy::Unassured)
         };
-        let free = range.clone().any(|port| !taken(port, Yields::Nothing));
-        let seen = choices(&tuple).and_then(|flow| flow.snat);
-        // What might make room is not looked for at each of the ports.
-        let none = range.clone().all(|port| taken(port, least));
-        if !free && (none || seen.is_none()) {
+        let has_free_port = range
+            .clone()
+            .any(|port| !is_in_use(port, EvictPolicy::ExpiredOrReset));
+        let chosen = program_flows(&tuple).and_then(|flow| flow.snat);
+        // The program does not search every port for an evictable flow, so it may give up when no
+        // port is entirely free.
+        let all_in_use = range.clone().all(|port| is_in_use(port, widest_policy));
+        if !has_free_port && (all_in_use || chosen.is_none()) {
             return Err(Verdict::PortsExhausted.into());
         }
-        let breach = |what: &str| Err(Stop::Breach(format!("{what}: {tuple:?} by {seen:?}")));
-        let Some((addr, port)) = seen else {
-            return breach("nat: no source was recorded");
+        let invalid_choice = |reason: &str| {
+            Err(EarlyExit::InvalidChoice(format!(
+                "{reason}: {tuple:?} with source {chosen:?}"
+            )))
         };
-        if addr != from.src {
-            return breach("nat: the source is not of the interface it leaves by, or the client's");
+        let Some((addr, port)) = chosen else {
+            return invalid_choice("nat: the flow entry has no SNAT source");
+        };
+        if addr != snat_tuple.src {
+            return invalid_choice(
+                "nat: the source is not the expected egress interface or client address",
+            );
         }
         if !range.contains(&port) {
-            return breach("nat: a port outside of the range");
+            return invalid_choice("nat: the port is outside the allowed range");
         }
-        // The port of a connection that was closed by FIN may be in TIME_WAIT at the
-        // backend, and who has not yet answered may do so: they are taken only where no other
-        // is free.
-        let yields = if free { Yields::Nothing } else { least };
-        if taken(port, yields) {
-            return breach("nat: a port that is in use");
+        // A connection closed by FIN may still be in TIME_WAIT at the backend, and an unassured
+        // flow may still get a response. Their ports may be reused only if no other port is free.
+        let policy = if has_free_port {
+            EvictPolicy::ExpiredOrReset
+        } else {
+            widest_policy
+        };
+        if is_in_use(port, policy) {
+            return invalid_choice("nat: the port is already in use");
         }
         Ok(port)
     }

@@ -1,4 +1,4 @@
-//! What the balancer knows: services, and what it remembers of flows.
+//! The state of the reference model: the configured services, the flow tables and the counters.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,295 +10,335 @@ use lb_common::{Mode, Stats};
 use lb_node::compile::image::MapImage;
 
 use super::{
-    entries::{Direct, Flow, Last, Note, Reply, Yields},
-    pod_ip::Primary,
-    slots::{Table, handed},
+    entries::{AffinityEntry, EvictPolicy, Flow, FragmentPorts, PodIpConnection, ReplyEntry},
+    pod_ip::StatelessRevNat,
+    slots::{ModelSlotTable, dsr_table_index},
 };
 use crate::{
     node,
-    scenario::{Service, Share},
-    wire::{TCP, Tuple, octets},
+    scenario::{BackendState, Service},
+    wire::{TCP, Tuple, ip_octets},
 };
 
-/// First of the ports that `nat` flows are sent from. Their number is a power of two no
-/// larger than the program's patience, so that it finds every port that is free.
-pub(crate) const FIRST_PORT: u16 = 65_520;
-/// Last of those ports.
-pub(crate) const LAST_PORT: u16 = 65_535;
+/// The first port of the SNAT range. The size of the range is a power of two and does not exceed
+/// the number of ports that the program tries, so the program finds every free port.
+pub(crate) const FIRST_SNAT_PORT: u16 = 65_520;
+/// The last port of the SNAT range.
+pub(crate) const LAST_SNAT_PORT: u16 = 65_535;
 
-/// Clients hardly use ports below this one: flows to local backends come from such that would be taken
-/// for another flow of the same client.
-pub(crate) const LOW_PORTS: u16 = 32_768;
+/// The start of the usual ephemeral port range. Clients rarely use lower ports, so a flow to a
+/// local backend is remapped to a lower port if it would collide with another flow of the same
+/// client.
+pub(crate) const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 
-/// The ports of a client that is a node, and tries whether its packets come back.
-pub(super) const TRIPS: RangeInclusive<u16> = 1..=9;
+/// The source ports of path probes, which a node sends to check that replies come back.
+pub(super) const PATH_PROBE_PORTS: RangeInclusive<u16> = 1..=9;
 
-/// What the agent says of flows that go without records: words of the program's maps. What
-/// stands there is not in question here, but what the program makes of it.
+/// A snapshot of the agent-written maps that control stateless flows. The model takes these
+/// contents as given and checks only how the program uses them.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Said {
-    /// Tables in force by index, those for what peers hand over and former ones among them.
-    pub(crate) tables: BTreeMap<u32, Table>,
-    /// By the local backends' own addresses and protocols.
-    pub(crate) primaries: BTreeMap<(SocketAddr, u8), Primary>,
-    /// Backends whose replies are restored by that.
-    pub(crate) restored: BTreeSet<u32>,
+pub(crate) struct AgentMapSnapshot {
+    /// The slot tables in use, keyed by index. Includes the DSR tables and the previous tables.
+    pub(crate) slot_tables: BTreeMap<u32, ModelSlotTable>,
+    /// The stateless reverse-NAT entries, keyed by the local backend's address and protocol.
+    pub(crate) stateless_rev_nat: BTreeMap<(SocketAddr, u8), StatelessRevNat>,
+    /// The IDs of the backends for which stateless reverse NAT is enabled.
+    pub(crate) stateless_rev_nat_backends: BTreeSet<u32>,
 }
 
-/// A frontend's way to its service.
+/// The result of a frontend lookup: the service, and whether its flows need entries.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Entry {
-    pub(crate) service: u32,
-    /// Whether replies of its flows need records, being restored to another frontend without.
-    pub(crate) recorded: bool,
+pub(crate) struct FrontendEntry {
+    pub(crate) service_index: u32,
+    /// Whether this frontend's flows need flow entries, because stateless reverse NAT would give
+    /// their replies the source of another frontend.
+    pub(crate) needs_flow_entries: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Backend {
     pub(crate) addr: SocketAddr,
-    /// On this node.
-    pub(crate) local: bool,
-    /// Whether it answers, as far as any service that names it knows.
-    pub(crate) answers: bool,
-    /// Whether flows of some service begin with it.
-    pub(crate) open: bool,
-    /// Whether its replies are restored without a record.
-    pub(crate) restored: bool,
-    /// Elsewhere, the peer that packets are handed over to; none for `nat`.
-    pub(crate) via: Option<IpAddr>,
+    /// Whether the backend runs on this node.
+    pub(crate) is_local: bool,
+    /// Whether at least one service that uses the backend considers it healthy.
+    pub(crate) is_healthy: bool,
+    /// Whether any slot sends new flows to the backend.
+    pub(crate) accepts_new_flows: bool,
+    /// Whether the backend's replies are reverse-NATed without a reply entry.
+    pub(crate) stateless_rev_nat: bool,
+    /// The address of the peer to which packets are forwarded by DSR. `None` for local and `nat`
+    /// backends.
+    pub(crate) dsr_peer: Option<IpAddr>,
 }
 
 impl Backend {
-    /// Whether its replies to what a client sends by a frontend are restored without a record.
-    pub(super) fn restores(&self, entry: Entry, client: &Tuple) -> bool {
-        self.local && self.restored && !entry.recorded && client.sport >= LOW_PORTS
+    /// Returns whether the backend's replies to this client through this frontend use stateless
+    /// reverse NAT.
+    pub(super) fn uses_stateless_rev_nat(&self, frontend: FrontendEntry, client: &Tuple) -> bool {
+        self.is_local
+            && self.stateless_rev_nat
+            && !frontend.needs_flow_entries
+            && client.sport >= FIRST_EPHEMERAL_PORT
     }
 }
 
-/// What an address means.
+/// The roles that an IP address has in the datapath. An address can have several roles.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Use {
-    pub(crate) vip: bool,
-    pub(crate) host: bool,
-    pub(crate) snat: bool,
-    pub(crate) local_backend: bool,
-    /// Some service of it has a backend.
-    pub(crate) pinged: bool,
+pub(crate) struct AddressRoles {
+    pub(crate) is_vip: bool,
+    pub(crate) is_host_address: bool,
+    pub(crate) is_snat_address: bool,
+    pub(crate) is_local_backend: bool,
+    /// Whether the program answers pings for the address: it is not a host address, and one of its
+    /// services has a backend.
+    pub(crate) answers_ping: bool,
 }
 
-/// All that [`State::note`] is told; long runs see each.
-pub(crate) const CASES: [&str; 21] = [
-    "local, settled",
-    "local, settled, but not restored",
-    "local, settled, but by a recorded frontend",
-    "dsr, settled",
-    "dsr, settled, but from the backend's node",
-    "slot looked up, known by its record",
+/// Every label that may be passed to [`ModelState::record_coverage`]. A long random run must hit
+/// each of them.
+pub(crate) const COVERAGE_POINTS: [&str; 21] = [
+    "local backend, stateless slot",
+    "stateless slot, stateless reverse NAT not enabled",
+    "stateless slot, frontend needs flow entries",
+    "DSR backend, stateless slot",
+    "stateless DSR slot, client on the backend's node",
+    "flow entry found in a slot with stale entries",
     "previous backend of the slot",
-    "previous backend of the former table",
-    "begins restored, recorded",
-    "begins restored, without a record",
-    "begins by dsr without a record",
-    "takes a direct connection's place",
-    "from another port, by a frontend",
-    "from another port, by the backend's own address",
-    "reply by its primary",
-    "direct connection's reply",
-    "connection of a backend",
-    "error without a record",
-    "record of an earlier flow replaced",
-    "began at the node before, recorded",
-    "began at the node before, known by its record",
+    "previous backend from the previous table",
+    "new tracked flow with stateless reverse NAT",
+    "new stateless flow to a local backend",
+    "new stateless DSR flow",
+    "new flow replaces a pod IP connection",
+    "source port remapped, through a frontend",
+    "source port remapped, to a pod IP",
+    "reply by stateless reverse NAT",
+    "reply on a pod IP connection",
+    "connection opened by a backend",
+    "ICMP error for a stateless flow",
+    "entry of an earlier flow replaced",
+    "previous owner's flow: entry created",
+    "previous owner's flow: entry found",
 ];
 
-/// All of it.
+/// The complete state of the reference model: its configuration, tables and counters.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct State {
-    pub(crate) frontends: BTreeMap<(SocketAddr, u8), Entry>,
-    pub(crate) tables: BTreeMap<u32, Table>,
-    pub(super) primaries: BTreeMap<(SocketAddr, u8), Primary>,
-    /// For how many ticks a client comes back to its backend, by service.
-    pub(super) sticky: BTreeMap<u32, u32>,
-    /// How many flows a round-robin service has begun, by service.
-    pub(crate) turns: BTreeMap<u32, u64>,
-    /// Those that serve, by full id.
+pub(crate) struct ModelState {
+    pub(crate) frontends: BTreeMap<(SocketAddr, u8), FrontendEntry>,
+    pub(crate) slot_tables: BTreeMap<u32, ModelSlotTable>,
+    pub(super) stateless_rev_nat: BTreeMap<(SocketAddr, u8), StatelessRevNat>,
+    /// The session affinity timeout in ticks, keyed by service index.
+    pub(super) affinity_ticks: BTreeMap<u32, u32>,
+    /// The round-robin counters: the number of flows started so far, keyed by slot table index.
+    pub(crate) round_robin_counters: BTreeMap<u32, u64>,
+    /// The configured backends, keyed by the full backend ID including its generation.
     pub(crate) backends: BTreeMap<u32, Backend>,
     pub(crate) flows: BTreeMap<Tuple, Flow>,
-    pub(crate) replies: BTreeMap<Tuple, Reply>,
-    pub(crate) direct: BTreeMap<Tuple, Direct>,
-    /// Clients that have come to a local backend by a frontend.
-    pub(super) visitors: BTreeSet<IpAddr>,
-    pub(crate) fragments: BTreeMap<Tuple, Note>,
-    /// By service and client.
-    pub(crate) last: BTreeMap<(u32, IpAddr), Last>,
-    /// The networks that may use a service, where not all may.
-    sources: BTreeMap<u32, Vec<(IpAddr, u8)>>,
-    pub(crate) services: BTreeMap<u32, Stats>,
-    pub(crate) backend_counts: BTreeMap<u32, Stats>,
-    local_addresses: BTreeSet<IpAddr>,
-    /// How often what happened that no verdict tells apart.
-    pub(crate) cases: BTreeMap<&'static str, u64>,
+    pub(crate) replies: BTreeMap<Tuple, ReplyEntry>,
+    pub(crate) pod_ip_connections: BTreeMap<Tuple, PodIpConnection>,
+    /// The clients that have reached a local backend through a frontend.
+    pub(super) vip_clients: BTreeSet<IpAddr>,
+    pub(crate) fragments: BTreeMap<Tuple, FragmentPorts>,
+    /// The session affinity entries, keyed by service index and client address.
+    pub(crate) affinity: BTreeMap<(u32, IpAddr), AffinityEntry>,
+    /// The allowed client networks of each service that restricts its sources.
+    source_ranges: BTreeMap<u32, Vec<(IpAddr, u8)>>,
+    pub(crate) service_stats: BTreeMap<u32, Stats>,
+    pub(crate) backend_stats: BTreeMap<u32, Stats>,
+    local_backend_ips: BTreeSet<IpAddr>,
+    /// Hit counts of the coverage points: code paths that verdicts alone do not distinguish.
+    pub(crate) coverage: BTreeMap<&'static str, u64>,
 }
 
-impl State {
-    /// Whether an address is claimed, as all of services are.
+impl ModelState {
+    /// Returns whether the node answers ARP and NDP for `ip`. In this test, every frontend address
+    /// is claimed.
     pub(super) fn is_claimed(&self, ip: IpAddr) -> bool {
         self.frontends.keys().any(|(addr, _)| addr.ip() == ip)
     }
 
-    /// Puts services into force. Which number everything has and what stands in the slots
-    /// is the compiler's choice; what the addresses mean is worked out here.
-    pub(crate) fn configure(&mut self, services: &[Service], image: &MapImage, said: Said) {
+    /// Loads a new set of services into the model. Indices, IDs and slot contents come from the map
+    /// compiler. The model derives the role of each address independently.
+    pub(crate) fn apply_services(
+        &mut self,
+        services: &[Service],
+        image: &MapImage,
+        snapshot: AgentMapSnapshot,
+    ) {
         let mut backends = BTreeMap::new();
         for backend in image.backends.values() {
             let ip = backend.addr.to_ip();
-            let local = node::is_host(ip) || node::is_pod(ip);
+            let local = node::is_host_address(ip) || node::is_local_pod(ip);
             let addr = SocketAddr::new(ip, backend.port.get());
             let dsr = backend.mode() == Mode::Dsr;
-            let via = dsr.then(|| node::peer_of(ip).expect("a peer").1);
-            let named = services.iter().filter(|it| it.protocol == backend.protocol);
-            let mut named = named
-                .flat_map(|it| &it.backends)
-                .filter(|it| it.addr == addr);
-            let answers = named.any(|it| it.share != Share::Failed);
-            let known = Backend {
+            let dsr_peer = dsr.then(|| {
+                node::peer_hosting(ip)
+                    .expect("a DSR backend must be on a peer")
+                    .1
+            });
+            let same_protocol = services
+                .iter()
+                .filter(|service| service.protocol == backend.protocol);
+            let mut matching = same_protocol
+                .flat_map(|service| &service.backends)
+                .filter(|endpoint| endpoint.addr == addr);
+            let is_healthy = matching.any(|endpoint| endpoint.state != BackendState::Unhealthy);
+            let model_backend = Backend {
                 addr,
-                local,
-                answers,
-                open: image
-                    .tables
+                is_local: local,
+                is_healthy,
+                accepts_new_flows: image
+                    .slots_by_offset
                     .values()
                     .flat_map(|slots| slots.iter())
                     .any(|slot| slot.current() == backend.id),
-                restored: false,
-                via,
+                stateless_rev_nat: false,
+                dsr_peer,
             };
-            backends.insert(backend.id.0, known);
+            backends.insert(backend.id.0, model_backend);
         }
-        self.local_addresses = backends
+        self.local_backend_ips = backends
             .values()
-            .filter(|backend| backend.local)
+            .filter(|backend| backend.is_local)
             .map(|backend| backend.addr.ip())
             .collect();
         self.backends = backends;
         self.frontends = image
             .frontends
             .iter()
-            .map(|(frontend, entry)| {
+            .map(|(frontend, value)| {
                 let addr = SocketAddr::new(frontend.addr.to_ip(), frontend.port.get());
-                let entry = Entry {
-                    service: entry.service(),
-                    recorded: entry.is_recorded(),
+                let model_entry = FrontendEntry {
+                    service_index: value.service(),
+                    needs_flow_entries: value.needs_flow_entries(),
                 };
-                ((addr, frontend.protocol), entry)
+                ((addr, frontend.protocol), model_entry)
             })
             .collect();
-        let wanted: usize = services.iter().map(|service| service.frontends.len()).sum();
-        assert_eq!(self.frontends.len(), wanted, "the compiler lost a frontend");
-        self.sticky = image.affinity.clone().into_iter().collect();
-        let before = std::mem::take(&mut self.tables);
-        self.take(said);
+        let expected_count: usize = services.iter().map(|service| service.frontends.len()).sum();
+        assert_eq!(
+            self.frontends.len(),
+            expected_count,
+            "the compiler lost a frontend"
+        );
+        self.affinity_ticks = image.affinity_ticks.clone().into_iter().collect();
+        let old_tables = std::mem::take(&mut self.slot_tables);
+        self.load_agent_maps(snapshot);
         let indices: Vec<u32> = image.services.keys().copied().collect();
-        // Clients forget backends that take no new flows of their service any more.
-        let tables = &self.tables;
+        // Remove the affinity entries whose backend no longer accepts new flows of the service.
+        let tables = &self.slot_tables;
         if indices
             .iter()
-            .any(|index| before.get(index) != tables.get(index))
-            || before.keys().any(|index| !tables.contains_key(index))
+            .any(|index| old_tables.get(index) != tables.get(index))
+            || old_tables.keys().any(|index| !tables.contains_key(index))
         {
-            self.last.retain(|(service, _), last| {
-                let table = tables.get(service).filter(|table| table.affine);
-                table.is_some_and(|table| table.names(last.backend))
+            self.affinity.retain(|(service, _), affinity| {
+                let table = tables.get(service).filter(|table| table.has_affinity);
+                table.is_some_and(|table| table.contains_backend(affinity.backend_id))
             });
         }
-        self.sources = services
+        self.source_ranges = services
             .iter()
-            .filter(|service| !service.sources.is_empty())
+            .filter(|service| !service.source_ranges.is_empty())
             .map(|service| {
-                let entry = self.frontends[&(service.frontends[0], service.protocol)];
-                (entry.service, service.sources.clone())
+                let frontend = self.frontends[&(service.frontends[0], service.protocol)];
+                (frontend.service_index, service.source_ranges.clone())
             })
             .collect();
-        self.turns = kept(&self.turns, indices.iter().copied());
-        let services = indices.into_iter().filter(|&index| index < handed(0));
-        self.services = kept(&self.services, services);
-        self.backend_counts = kept(&self.backend_counts, self.backends.keys().copied());
+        self.round_robin_counters =
+            carry_over_values(&self.round_robin_counters, indices.iter().copied());
+        let services = indices
+            .into_iter()
+            .filter(|&index| index < dsr_table_index(0));
+        self.service_stats = carry_over_values(&self.service_stats, services);
+        self.backend_stats = carry_over_values(&self.backend_stats, self.backends.keys().copied());
     }
 
-    /// Takes over what the agent says by now.
-    pub(crate) fn take(&mut self, said: Said) {
-        self.tables = said.tables;
-        self.primaries = said.primaries;
+    /// Updates the model with the current contents of the agent's maps.
+    pub(crate) fn load_agent_maps(&mut self, snapshot: AgentMapSnapshot) {
+        self.slot_tables = snapshot.slot_tables;
+        self.stateless_rev_nat = snapshot.stateless_rev_nat;
         for (id, backend) in &mut self.backends {
-            backend.restored = said.restored.contains(id);
+            backend.stateless_rev_nat = snapshot.stateless_rev_nat_backends.contains(id);
         }
     }
 
-    /// What an address means; None where the program leaves it alone.
-    pub(super) fn usage(&self, ip: IpAddr) -> Option<Use> {
-        let mut usage = Use::default();
-        for ((addr, _), entry) in &self.frontends {
+    /// Returns the roles of an address, or `None` if the program ignores the address.
+    pub(super) fn address_roles(&self, ip: IpAddr) -> Option<AddressRoles> {
+        let mut roles = AddressRoles::default();
+        for ((addr, _), frontend) in &self.frontends {
             if addr.ip() == ip {
-                usage.vip = true;
-                usage.host = node::is_host(ip);
-                usage.pinged |= !usage.host && !self.tables[&entry.service].slots.is_empty();
+                roles.is_vip = true;
+                roles.is_host_address = node::is_host_address(ip);
+                roles.answers_ping |= !roles.is_host_address
+                    && !self.slot_tables[&frontend.service_index].slots.is_empty();
             }
         }
-        usage.snat = node::DEVICES.iter().any(|device| {
-            let v6 = device.snat_v6 && ip == IpAddr::V6(device.v6);
-            device.attached && (v6 || ip == IpAddr::V4(device.v4))
+        roles.is_snat_address = node::DEVICES.iter().any(|device| {
+            let v6 = device.has_ipv6_snat && ip == IpAddr::V6(device.ipv6_addr);
+            device.naru_attached && (v6 || ip == IpAddr::V4(device.ipv4_addr))
         });
-        usage.local_backend = self.local_addresses.contains(&ip);
-        (usage.vip || usage.snat || usage.local_backend).then_some(usage)
+        roles.is_local_backend = self.local_backend_ips.contains(&ip);
+        (roles.is_vip || roles.is_snat_address || roles.is_local_backend).then_some(roles)
     }
 
-    /// Whether a client may use a service.
-    pub(super) fn admits(&self, service: u32, client: IpAddr) -> bool {
+    /// Returns whether the service's source ranges allow the client.
+    pub(super) fn is_source_allowed(&self, service: u32, client: IpAddr) -> bool {
         let contains = |(ip, len): &(IpAddr, u8)| {
-            let (net, host) = (octets(*ip), octets(client));
-            let bit = |bytes: &[u8], at: usize| bytes[at / 8] >> (7 - at % 8) & 1;
+            let (net, host) = (ip_octets(*ip), ip_octets(client));
+            let bit = |bytes: &[u8], index: usize| bytes[index / 8] >> (7 - index % 8) & 1;
             net.len() == host.len()
-                && (0..usize::from(*len)).all(|at| bit(&net, at) == bit(&host, at))
+                && (0..usize::from(*len)).all(|index| bit(&net, index) == bit(&host, index))
         };
-        let sources = self.sources.get(&service);
+        let sources = self.source_ranges.get(&service);
         sources.is_none_or(|sources| sources.iter().any(contains))
     }
 
-    /// The client's packet of the flow that has a reply tuple, if that still has it.
-    pub(super) fn holder(&self, reply: &Tuple) -> Option<Tuple> {
-        let held = self.replies.get(reply)?;
-        let flow = self.flows.get(&held.flow)?;
-        let moved =
-            flow.backend != held.backend || flow.snat.is_some_and(|(_, port)| port != reply.dport);
-        (!moved).then_some(held.flow)
+    /// Returns the client tuple of the flow that owns a reply tuple, unless that flow has since
+    /// changed its backend or SNAT port.
+    pub(super) fn reply_tuple_owner(&self, reply: &Tuple) -> Option<Tuple> {
+        let reply_entry = self.replies.get(reply)?;
+        let flow = self.flows.get(&reply_entry.client_tuple)?;
+        let moved = flow.backend_id != reply_entry.backend_id
+            || flow.snat.is_some_and(|(_, port)| port != reply.dport);
+        (!moved).then_some(reply_entry.client_tuple)
     }
 
-    /// Whether a reply tuple is taken by another flow than `flow`. One that was reset is over.
-    pub(crate) fn is_taken(&self, reply: &Tuple, flow: &Tuple, yields: Yields, now: u32) -> bool {
-        let Some(holder) = self.holder(reply).filter(|holder| holder != flow) else {
+    /// Returns whether a flow other than `flow` owns the reply tuple and cannot be evicted under
+    /// `policy`. Expired and reset flows never count as owners.
+    pub(crate) fn is_reply_tuple_in_use(
+        &self,
+        reply: &Tuple,
+        flow: &Tuple,
+        policy: EvictPolicy,
+        now: u32,
+    ) -> bool {
+        let Some(owner) = self.reply_tuple_owner(reply).filter(|owner| owner != flow) else {
             return false;
         };
-        let of = self.flows[&holder];
-        let closed = of.seen.reset() || yields >= Yields::Closed && of.seen.closed();
-        let unassured = yields == Yields::Unassured && !of.seen.assured();
-        let over = holder.protocol == TCP && closed || unassured;
-        !over && now <= of.expires
+        let owner_flow = self.flows[&owner];
+        let closed = owner_flow.state.is_reset()
+            || policy >= EvictPolicy::Closed && owner_flow.state.is_closed();
+        let unassured = policy == EvictPolicy::Unassured && !owner_flow.state.is_assured();
+        let is_evictable = owner.protocol == TCP && closed || unassured;
+        !is_evictable && now <= owner_flow.expiry_tick
     }
 
-    /// Notes that this happened.
-    pub(super) fn note(&mut self, case: &'static str) {
-        debug_assert!(CASES.contains(&case), "{case}");
-        *self.cases.entry(case).or_default() += 1;
+    /// Counts one hit of a coverage point.
+    pub(super) fn record_coverage(&mut self, point: &'static str) {
+        debug_assert!(COVERAGE_POINTS.contains(&point), "{point}");
+        *self.coverage.entry(point).or_default() += 1;
     }
 
-    /// Counts at a service and a backend, where those still are.
-    pub(super) fn count(&mut self, service: u32, backend: u32, add: impl Fn(&mut Stats)) {
-        self.services.get_mut(&service).map(&add);
-        self.backend_counts.get_mut(&backend).map(&add);
+    /// Applies `add` to the counters of a service and of a backend, skipping either if it no longer
+    /// exists.
+    pub(super) fn update_stats(&mut self, service: u32, backend: u32, add: impl Fn(&mut Stats)) {
+        self.service_stats.get_mut(&service).map(&add);
+        self.backend_stats.get_mut(&backend).map(&add);
     }
 
-    /// The client's packet as the backend of its flow sees it.
-    pub(super) fn towards(&self, client: &Tuple, backend: &Backend, flow: &Flow) -> Tuple {
+    /// Returns the tuple with which a client's packet reaches the flow's backend, after any DNAT
+    /// and SNAT.
+    pub(super) fn tuple_at_backend(&self, client: &Tuple, backend: &Backend, flow: &Flow) -> Tuple {
         if is_dsr(backend, flow) {
             return *client;
         }
@@ -313,17 +353,18 @@ impl State {
     }
 }
 
-/// Whether the packets of a flow are handed over: not where its client is on the very node
-/// that the backend is on.
+/// Returns whether a flow is forwarded by DSR. A flow to a DSR backend uses NAT instead if the
+/// client is on the backend's node.
 pub(super) fn is_dsr(backend: &Backend, flow: &Flow) -> bool {
-    backend.via.is_some() && flow.snat.is_none()
+    backend.dsr_peer.is_some() && flow.snat.is_none()
 }
 
-/// What is known of these, and nothing of new ones.
-fn kept<T: Copy + Default>(
-    known: &BTreeMap<u32, T>,
+/// Returns a map with exactly the given keys. Existing keys keep their values, and new keys get the
+/// default value.
+fn carry_over_values<T: Copy + Default>(
+    old: &BTreeMap<u32, T>,
     keys: impl Iterator<Item = u32>,
 ) -> BTreeMap<u32, T> {
-    keys.map(|key| (key, known.get(&key).copied().unwrap_or_default()))
+    keys.map(|key| (key, old.get(&key).copied().unwrap_or_default()))
         .collect()
 }

@@ -1,4 +1,4 @@
-//! The initial RAM disk of a guest: busybox, a few modules, and scripts.
+//! Builds a guest's initramfs from busybox, a few kernel modules and scripts.
 
 use std::{
     fs::{self, Permissions},
@@ -13,56 +13,60 @@ use super::kernel_cache::Kernel;
 use crate::{files, host};
 
 const DIRECTORIES: [&str; 7] = ["dev", "lower", "memory", "modules", "proc", "root", "sys"];
-/// Packs a directory, in the one format that the kernel unpacks.
-const PACK: &str = r#"set -o pipefail; cd "$1"; find . | cpio -o -H newc -R 0:0 >"$2""#;
+/// The shell script that archives directory `$1` to file `$2` as `newc` cpio, the format of an
+/// initramfs.
+const CPIO_SCRIPT: &str = r#"set -o pipefail; cd "$1"; find . | cpio -o -H newc -R 0:0 >"$2""#;
 
-/// What a guest begins with.
-pub(in crate::test) struct Ramdisk<'a> {
-    /// The first program, a script for busybox.
-    pub(in crate::test) init: &'a str,
-    /// Modules that the script loads by the list `/modules/order`; what they need comes
-    /// with them.
+/// The contents of a guest's initramfs.
+pub(in crate::test) struct Initramfs<'a> {
+    /// The text of `/init`, a busybox shell script.
+    pub(in crate::test) init_script: &'a str,
+    /// The kernel modules to include, with their dependencies. The init script loads them in the
+    /// order of `/modules/order`.
     pub(in crate::test) modules: &'a [&'a str],
-    /// More files, by their names in the root directory.
-    pub(in crate::test) files: &'a [(&'a str, &'a str)],
-    /// Files and directories of the host that are laid over all that, and where.
-    pub(in crate::test) copies: &'a [(PathBuf, &'a str)],
+    /// Additional files for the root directory, as pairs of name and content.
+    pub(in crate::test) text_files: &'a [(&'a str, &'a str)],
+    /// Host files and directories to copy in, as pairs of host path and destination. They may
+    /// replace busybox.
+    pub(in crate::test) host_files: &'a [(PathBuf, &'a str)],
 }
 
-// === impl Ramdisk ===
+// === impl Initramfs ===
 
-impl Ramdisk<'_> {
-    /// Writes it for a kernel.
-    pub(in crate::test) fn write(&self, path: &Path, kernel: &Kernel) -> Result<()> {
-        let busybox =
-            host::find("busybox").context("no busybox; `apt-get install busybox-static`")?;
+impl Initramfs<'_> {
+    /// Writes the initramfs archive to `path`, with the modules taken from `kernel`.
+    pub(in crate::test) fn write_archive(&self, path: &Path, kernel: &Kernel) -> Result<()> {
+        let busybox = host::find_executable("busybox")
+            .context("no busybox; `apt-get install busybox-static`")?;
         let root = path.with_extension("root");
-        files::remove(&root)?;
+        files::remove_dir_all(&root)?;
         for directory in DIRECTORIES {
-            files::make(&root.join(directory))?;
+            files::create_dir_all(&root.join(directory))?;
         }
         files::copy(&busybox, &root.join("bin/busybox"))?;
-        for (from, to) in self.copies {
-            host::status(Command::new("cp").arg("-aT").arg(from).arg(root.join(to)))?;
+        for (from, to) in self.host_files {
+            host::run_command(Command::new("cp").arg("-aT").arg(from).arg(root.join(to)))?;
         }
-        for (name, text) in self.files.iter().chain([&("init", self.init)]) {
+        for (name, text) in self.text_files.iter().chain([&("init", self.init_script)]) {
             files::write(&root.join(name), text)?;
         }
         let executable = Permissions::from_mode(0o755);
-        fs::set_permissions(root.join("init"), executable).context("cannot make a program")?;
-        let mut order = Vec::new();
+        fs::set_permissions(root.join("init"), executable)
+            .context("cannot make init executable")?;
+        let mut load_order = Vec::new();
         for module in self.modules {
             for file in kernel.module_files(module)? {
-                let name = files::name(&file);
-                if !order.contains(&name) {
+                let name = files::file_name(&file);
+                if !load_order.contains(&name) {
                     files::copy(&file, &root.join("modules").join(&name))?;
-                    order.push(name);
+                    load_order.push(name);
                 }
             }
         }
-        files::write(&root.join("modules/order"), order.join("\n"))?;
+        files::write(&root.join("modules/order"), load_order.join("\n"))?;
         let mut pack = Command::new(busybox);
-        pack.args(["sh", "-ec", PACK, "sh"]).args([&root, path]);
-        host::status(&mut pack)
+        pack.args(["sh", "-ec", CPIO_SCRIPT, "sh"])
+            .args([&root, path]);
+        host::run_command(&mut pack)
     }
 }

@@ -1,4 +1,5 @@
-//! Kernels of Debian, unpacked in a cache of their own; nothing is installed.
+//! Downloads Debian kernels and unpacks them into a cache directory, without installing them on the
+//! host.
 
 use std::{
     path::{Path, PathBuf},
@@ -8,196 +9,213 @@ use std::{
 use anyhow::{Context, Result};
 
 use super::{
-    mirror::Mirror,
-    series::{self, Series},
+    mirror::MirrorClient,
+    series::{self, KernelSeries},
 };
 use crate::{
     arch::Arch,
     files, host,
-    setup::{self, Need, show},
+    setup::{self, Task, run_with_progress},
 };
 
-/// What an arm64 guest runs beside the tests: a shell, and `ip` with its libraries.
-const USERLAND: &str =
+/// The packages for an arm64 guest's root file system: a shell, and `ip` with its libraries.
+const ARM64_ROOTFS_PACKAGES: &str =
     "busybox-static iproute2 libbpf1 libbsd0 libc6 libcap2 libelf1 libmd0 libmnl0 zlib1g";
 
-/// The cache of kernels.
-pub(in crate::test) struct Store {
+/// The on-disk cache of unpacked kernels.
+pub(in crate::test) struct KernelCache {
     root: PathBuf,
-    /// By architecture.
-    mirrors: [Mirror; 2],
+    /// One mirror client per architecture, indexed by `Arch`.
+    mirrors: [MirrorClient; 2],
 }
 
-/// An unpacked kernel.
+/// A kernel whose image and modules are unpacked in the cache.
 #[derive(Clone, Debug)]
 pub(in crate::test) struct Kernel {
-    pub(in crate::test) series: Series,
-    /// As `uname -r` says it.
+    pub(in crate::test) series: KernelSeries,
+    /// The kernel release, as printed by `uname -r`.
     pub(in crate::test) release: String,
     dir: PathBuf,
 }
 
-// === impl Store ===
+// === impl KernelCache ===
 
-impl Store {
-    /// The cache of this user; made where there is none.
+impl KernelCache {
+    /// Opens the current user's kernel cache, and creates the cache directory if necessary.
     pub(in crate::test) fn open() -> Result<Self> {
-        let root = host::cache()?.join("kernels");
+        let root = host::cache_dir()?.join("kernels");
         Ok(Self {
             mirrors: [Arch::Amd64, Arch::Arm64]
-                .map(|it| Mirror::new(root.join("apt").join(it.name()), it)),
+                .map(|arch| MirrorClient::new(root.join("apt").join(arch.name()), arch)),
             root,
         })
     }
 
-    /// The newest kernel of a series: from the cache where the mirrors were asked within
-    /// a day or cannot be reached, else from there.
-    pub(in crate::test) fn kernel(&self, series: Series) -> Result<Kernel> {
+    /// Returns the newest kernel of a series, and downloads it if necessary. Uses the cached kernel
+    /// if the package lists are less than a day old or the mirrors are unreachable.
+    pub(in crate::test) fn ensure_kernel(&self, series: KernelSeries) -> Result<Kernel> {
         let (name, dir) = (series.name, self.root.join(series.name));
         let mirror = &self.mirrors[series.arch as usize];
-        if series == series::BUILT {
+        if series == series::BUILT_FROM_SOURCE {
             if !dir.exists() {
-                setup::demand(&[Need::Cross, Need::Linux])?;
+                setup::require(&[Task::Cross, Task::Linux])?;
                 mirror
-                    .packages()
+                    .kernel_package_names()
                     .context("Debian's mirrors cannot be reached")?;
-                self.fetch(series, &[series::SOURCES.into()], &dir)?;
+                self.download_kernel(series, &[series::KERNEL_SOURCE_PACKAGE.into()], &dir)?;
             }
             return Kernel::open(series, dir);
         }
-        files::make(&dir)?;
-        let cached: Vec<_> = files::list(&dir)?
+        files::create_dir_all(&dir)?;
+        let cached: Vec<_> = files::list_dir(&dir)?
             .iter()
-            .map(|it| files::name(it))
+            .map(|path| files::file_name(path))
             .collect();
-        let cached = series.newest(cached.iter().map(String::as_str));
-        if let Some(cached) = cached.filter(|_| mirror.is_fresh) {
+        let cached = series.newest_package(cached.iter().map(String::as_str));
+        if let Some(cached) = cached.filter(|_| mirror.has_fresh_lists) {
             return Kernel::open(series, dir.join(cached));
         }
-        let Some(packages) = mirror.packages() else {
+        let Some(packages) = mirror.kernel_package_names() else {
             let package = cached.with_context(|| {
                 format!(
-                    "no kernel of series {name} is at hand, and Debian's mirrors cannot be \
+                    "no kernel of series {name} is cached, and Debian's mirrors cannot be \
                      reached; go online once"
                 )
             })?;
-            println!("  the mirrors cannot be reached; going on with {package}");
+            println!("  the mirrors cannot be reached; using the cached {package}");
             return Kernel::open(series, dir.join(package));
         };
-        let newest = series.newest(packages.lines()).with_context(|| {
+        let newest = series.newest_package(packages.lines()).with_context(|| {
             format!(
                 "Debian's mirrors have no kernel of series {name}; see \
                  xtask/src/test/debian/series.rs"
             )
         })?;
         if cached != Some(newest) {
-            self.fetch(series, &series::parts(newest, packages), &dir.join(newest))?;
+            self.download_kernel(
+                series,
+                &series::component_packages(newest, packages),
+                &dir.join(newest),
+            )?;
             if let Some(old) = cached {
-                files::remove(&dir.join(old))?;
+                files::remove_dir_all(&dir.join(old))?;
             }
         }
         Kernel::open(series, dir.join(newest))
     }
 
-    /// A small root file system for arm64. Ask for a kernel first, which fetches the lists.
-    pub(in crate::test) fn userland(&self) -> Result<PathBuf> {
+    /// Returns a minimal arm64 root file system, and downloads it if necessary. Call
+    /// `ensure_kernel` first, which fetches the package lists.
+    pub(in crate::test) fn ensure_arm64_rootfs(&self) -> Result<PathBuf> {
         let dir = self.root.join("userland-arm64");
         if !dir.exists() {
-            let packages: Vec<_> = USERLAND
+            let packages: Vec<_> = ARM64_ROOTFS_PACKAGES
                 .split(' ')
-                .map(|it| format!("{it}/bookworm"))
+                .map(|package| format!("{package}/bookworm"))
                 .collect();
-            let tree = self.unpack(Arch::Arm64, "arm64 programs", &packages)?;
-            files::remove(&tree.join("usr/lib/aarch64-linux-gnu/gconv"))?;
+            let tree = self.download_and_extract(Arch::Arm64, "arm64 programs", &packages)?;
+            files::remove_dir_all(&tree.join("usr/lib/aarch64-linux-gnu/gconv"))?;
             files::rename(&tree, &dir)?;
         }
         Ok(dir)
     }
 
-    /// Downloads packages, and gives the directory that they are unpacked in.
-    fn unpack(&self, arch: Arch, label: &str, packages: &[String]) -> Result<PathBuf> {
-        let part = self.root.join("part");
-        let (debs, tree) = (part.join("debs"), part.join("tree"));
-        files::remove(&part)?;
-        files::make(&debs)?;
-        self.mirrors[arch as usize].download(label, packages, &debs)?;
-        for file in files::list(&debs)? {
+    /// Downloads and extracts packages, and returns the directory that holds their files.
+    fn download_and_extract(
+        &self,
+        arch: Arch,
+        label: &str,
+        packages: &[String],
+    ) -> Result<PathBuf> {
+        let staging_dir = self.root.join("part");
+        let (debs, tree) = (staging_dir.join("debs"), staging_dir.join("tree"));
+        files::remove_dir_all(&staging_dir)?;
+        files::create_dir_all(&debs)?;
+        self.mirrors[arch as usize].download_packages(label, packages, &debs)?;
+        for file in files::list_dir(&debs)? {
             let mut unpack = Command::new("dpkg-deb");
-            show("unpacking", unpack.arg("--extract").args([&file, &tree]))?;
+            run_with_progress("unpacking", unpack.arg("--extract").args([&file, &tree]))?;
         }
-        files::remove(&debs)?;
+        files::remove_dir_all(&debs)?;
         Ok(tree)
     }
 
-    /// Downloads the packages of a kernel and unpacks them.
-    fn fetch(&self, series: Series, packages: &[String], to: &Path) -> Result<()> {
-        let tree = self.unpack(series.arch, &format!("kernel {}", series.name), packages)?;
-        if series == series::BUILT {
+    /// Downloads and extracts a kernel's packages, builds the kernel if the series requires it, and
+    /// moves the result to `destination`.
+    fn download_kernel(
+        &self,
+        series: KernelSeries,
+        packages: &[String],
+        destination: &Path,
+    ) -> Result<()> {
+        let tree =
+            self.download_and_extract(series.arch, &format!("kernel {}", series.name), packages)?;
+        if series == series::BUILT_FROM_SOURCE {
             files::write(&tree.join("build.sh"), include_str!("build.sh"))?;
-            show(
+            run_with_progress(
                 "building Linux",
                 Command::new("sh")
                     .args(["-e", "build.sh"])
                     .current_dir(&tree),
             )?;
         }
-        // Newer packages have them where /lib points to.
+        // Newer packages put the modules under /usr/lib, and rely on the /lib symlink.
         if !tree.join("lib/modules").exists() {
-            files::make(&tree.join("lib"))?;
+            files::create_dir_all(&tree.join("lib"))?;
             files::rename(&tree.join("usr/lib/modules"), &tree.join("lib/modules"))?;
         }
         let kernel = Kernel::open(series, tree)?;
-        // The list of which module needs which.
-        let mut index = Command::new(tool("depmod")?);
-        index.arg("-b").arg(&kernel.dir).arg(&kernel.release);
-        show("modules", &mut index)?;
-        files::rename(&kernel.dir, to)
+        // Generates the module dependency index that modprobe needs.
+        let mut depmod = Command::new(find_kmod_tool("depmod")?);
+        depmod.arg("-b").arg(&kernel.dir).arg(&kernel.release);
+        run_with_progress("modules", &mut depmod)?;
+        files::rename(&kernel.dir, destination)
     }
 }
 
 // === impl Kernel ===
 
 impl Kernel {
-    fn open(series: Series, dir: PathBuf) -> Result<Self> {
-        let mut releases = files::list(&dir.join("lib/modules"))?;
+    fn open(series: KernelSeries, dir: PathBuf) -> Result<Self> {
+        let mut releases = files::list_dir(&dir.join("lib/modules"))?;
         let release = releases.pop();
         let release =
             release.with_context(|| format!("{} has no modules; remove it", dir.display()))?;
         Ok(Self {
             series,
-            release: files::name(&release),
+            release: files::file_name(&release),
             dir,
         })
     }
 
-    pub(in crate::test) fn image(&self) -> PathBuf {
-        let here = self.dir.join(format!("boot/vmlinuz-{}", self.release));
-        if here.exists() {
-            here
+    pub(in crate::test) fn image_path(&self) -> PathBuf {
+        let in_boot = self.dir.join(format!("boot/vmlinuz-{}", self.release));
+        if in_boot.exists() {
+            in_boot
         } else {
-            // Newer packages have it beside the modules.
-            self.modules().join(&self.release).join("vmlinuz")
+            // Newer packages put the image in the module directory.
+            self.modules_dir().join(&self.release).join("vmlinuz")
         }
     }
 
-    /// The directory with a directory for this release.
-    pub(in crate::test) fn modules(&self) -> PathBuf {
+    /// Returns the kernel's `lib/modules` directory, which has a subdirectory for the release.
+    pub(in crate::test) fn modules_dir(&self) -> PathBuf {
         self.dir.join("lib/modules")
     }
 
-    /// The files of a module and of those that it needs, in the order of loading.
+    /// Returns the files of a kernel module and its dependencies, in load order.
     pub(in crate::test) fn module_files(&self, module: &str) -> Result<Vec<PathBuf>> {
-        let modprobe = tool("modprobe")?.display().to_string();
+        let modprobe = find_kmod_tool("modprobe")?.display().to_string();
         let base = self.dir.display().to_string();
         let args = ["-d", &base, "-S", &self.release, "--show-depends", module];
-        let text = host::output(&modprobe, &args)
+        let text = host::capture_stdout(&modprobe, &args)
             .with_context(|| format!("kernel {} has no module {module}", self.release))?;
-        // What is built in has no file.
+        // Built-in modules have no file, and so no `insmod` line.
         let files = text.lines().filter_map(|line| line.strip_prefix("insmod "));
         Ok(files.map(|path| path.trim().into()).collect())
     }
 }
 
-fn tool(name: &str) -> Result<PathBuf> {
-    host::find(name).with_context(|| format!("no {name}; `apt-get install kmod`"))
+fn find_kmod_tool(name: &str) -> Result<PathBuf> {
+    host::find_executable(name).with_context(|| format!("no {name}; `apt-get install kmod`"))
 }

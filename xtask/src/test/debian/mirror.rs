@@ -1,5 +1,5 @@
-//! Debian's mirrors, by apt with a configuration of its own: nothing of the machine's is
-//! changed, and nothing of it read but how it reaches the network.
+//! Downloads packages from Debian's mirrors with a private apt configuration. The host's apt state
+//! is not modified, and only its network settings are reused.
 
 use std::{
     cell::OnceCell,
@@ -12,80 +12,90 @@ use std::{
 use anyhow::{Context, Result};
 
 use super::series;
-use crate::{arch::Arch, files, host, setup::show};
+use crate::{arch::Arch, files, host, setup::run_with_progress};
 
-/// For how long the mirrors' lists are taken as they are.
-const FRESH: Duration = Duration::from_secs(24 * 60 * 60);
-/// A file that is as old as they are.
-const ASKED: &str = "asked";
+/// The age after which the package lists are updated again.
+const MAX_LIST_AGE: Duration = Duration::from_secs(24 * 60 * 60);
+/// The name of the file whose modification time records the last update of the package lists.
+const UPDATE_STAMP_FILE: &str = "asked";
 
-/// The mirrors, and where their lists are kept.
-pub(super) struct Mirror {
+/// A client for Debian's mirrors for one architecture, with its own directory of package lists.
+pub(super) struct MirrorClient {
     dir: PathBuf,
     arch: Arch,
-    /// Whether they were asked lately, and not only by this process.
-    pub(super) is_fresh: bool,
-    packages: OnceCell<Option<String>>,
+    /// Whether an earlier run updated the package lists less than a day ago.
+    pub(super) has_fresh_lists: bool,
+    kernel_packages: OnceCell<Option<String>>,
 }
 
-// === impl Mirror ===
+// === impl MirrorClient ===
 
-impl Mirror {
+impl MirrorClient {
     pub(super) fn new(dir: PathBuf, arch: Arch) -> Self {
-        let asked = fs::metadata(dir.join(ASKED)).and_then(|it| it.modified());
+        let last_update =
+            fs::metadata(dir.join(UPDATE_STAMP_FILE)).and_then(|metadata| metadata.modified());
         Self {
             dir,
             arch,
-            is_fresh: asked.is_ok_and(|time| time.elapsed().is_ok_and(|age| age < FRESH)),
-            packages: OnceCell::new(),
+            has_fresh_lists: last_update
+                .is_ok_and(|time| time.elapsed().is_ok_and(|age| age < MAX_LIST_AGE)),
+            kernel_packages: OnceCell::new(),
         }
     }
 
-    /// The names of all packages that a kernel is or is made of, a line each; none where the
-    /// mirrors cannot be reached, which are asked once.
-    pub(super) fn packages(&self) -> Option<&str> {
-        let ask = || self.ask().inspect_err(|error| eprintln!("  {error:#}"));
-        self.packages.get_or_init(|| ask().ok()).as_deref()
+    /// Returns the names of all kernel packages, one per line, or `None` if the mirrors are
+    /// unreachable. Only the first call queries the mirrors.
+    pub(super) fn kernel_package_names(&self) -> Option<&str> {
+        let fetch = || {
+            self.fetch_kernel_package_names()
+                .inspect_err(|error| eprintln!("  {error:#}"))
+        };
+        self.kernel_packages.get_or_init(|| fetch().ok()).as_deref()
     }
 
-    fn ask(&self) -> Result<String> {
-        self.configure()?;
-        let mut update = self.apt("timeout");
+    fn fetch_kernel_package_names(&self) -> Result<String> {
+        self.write_apt_config()?;
+        let mut update = self.command_with_apt_config("timeout");
         update.args(["300", "apt-get", "update", "--error-on=any"]);
-        show("Debian's lists", &mut update)?;
-        files::write(&self.dir.join(ASKED), "")?;
-        let mut search = self.apt("apt-cache");
-        search.args(["search", "--names-only", series::PACKAGES]);
-        let found = search.output().context("cannot run apt-cache")?;
-        let found = String::from_utf8_lossy(&found.stdout);
-        let names = found.lines().filter_map(|line| line.split(' ').next());
+        run_with_progress("mirror lists", &mut update)?;
+        files::write(&self.dir.join(UPDATE_STAMP_FILE), "")?;
+        let mut search = self.command_with_apt_config("apt-cache");
+        search.args(["search", "--names-only", series::KERNEL_PACKAGE_PATTERN]);
+        let output = search.output().context("cannot run apt-cache")?;
+        let output = String::from_utf8_lossy(&output.stdout);
+        let names = output.lines().filter_map(|line| line.split(' ').next());
         Ok(names.map(|name| format!("{name}\n")).collect())
     }
 
-    /// Downloads packages into a directory, and shows that under a label.
-    pub(super) fn download(&self, label: &str, packages: &[String], into: &Path) -> Result<()> {
-        let mut download = self.apt("timeout");
+    /// Downloads packages into a directory, and shows a progress line with `label`.
+    pub(super) fn download_packages(
+        &self,
+        label: &str,
+        packages: &[String],
+        destination: &Path,
+    ) -> Result<()> {
+        let mut download = self.command_with_apt_config("timeout");
         download
             .args(["1800", "apt-get", "download"])
             .args(packages);
-        // apt-get downloads to where it is.
-        show(label, download.current_dir(into))
+        // `apt-get download` writes to the current directory.
+        run_with_progress(label, download.current_dir(destination))
     }
 
-    /// Writes apt's configuration. How the machine reaches the network (proxies,
-    /// timeouts) is taken from its own.
-    fn configure(&self) -> Result<()> {
+    /// Writes the private apt configuration. Copies the network settings, such as proxies and
+    /// timeouts, from the host's configuration.
+    fn write_apt_config(&self) -> Result<()> {
         for dir in ["lists/partial", "cache/archives/partial"] {
-            files::make(&self.dir.join(dir))?;
+            files::create_dir_all(&self.dir.join(dir))?;
         }
-        let machine = host::output("apt-config", &["dump", "Acquire"])
+        let host_settings = host::capture_stdout("apt-config", &["dump", "Acquire"])
             .context("cannot run apt-config; the kernels come as Debian packages")?;
-        let machine = machine.lines();
-        let machine = machine.filter(|line| !line.starts_with("Acquire::IndexTargets"));
-        let machine: String = machine.map(|line| format!("{line}\n")).collect();
+        let host_settings = host_settings.lines();
+        let host_settings = host_settings.filter(|line| !line.starts_with("Acquire::IndexTargets"));
+        let host_settings: String = host_settings.map(|line| format!("{line}\n")).collect();
         let (dir, arch) = (self.dir.display(), self.arch.name());
         let text = format!(
-            "{machine}\
+            "{host_settings}\
              Dir::State::lists \"{dir}/lists\";\n\
              Dir::Cache \"{dir}/cache\";\n\
              Dir::Etc \"{dir}/etc\";\n\
@@ -94,18 +104,21 @@ impl Mirror {
              APT::Sandbox::User \"root\";\n\
              Acquire::Languages \"none\";\n"
         );
-        files::write(&self.configuration(), text)?;
-        files::write(&self.dir.join("etc/sources.list"), series::sources())
+        files::write(&self.apt_config_path(), text)?;
+        files::write(
+            &self.dir.join("etc/sources.list"),
+            series::apt_sources_list(),
+        )
     }
 
-    fn configuration(&self) -> PathBuf {
+    fn apt_config_path(&self) -> PathBuf {
         self.dir.join("apt.conf")
     }
 
-    /// A command for which this configuration is apt's.
-    fn apt(&self, program: &str) -> Command {
+    /// Returns a command whose `APT_CONFIG` points to the private apt configuration.
+    fn command_with_apt_config(&self, program: &str) -> Command {
         let mut command = Command::new(program);
-        command.env("APT_CONFIG", self.configuration());
+        command.env("APT_CONFIG", self.apt_config_path());
         command
     }
 }

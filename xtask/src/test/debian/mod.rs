@@ -1,5 +1,5 @@
-//! Debian's kernels, downloaded and unpacked for virtual machines, and the RAM disk that
-//! brings one up.
+//! Downloads and unpacks Debian kernels for virtual machines, and builds the initramfs that boots
+//! them.
 
 pub(super) mod initramfs;
 pub(super) mod kernel_cache;

@@ -1,13 +1,14 @@
-//! The kernels that are tested, and which package of Debian is the newest of each.
+//! Lists the tested kernel series, and selects the newest Debian package of each.
 
 use anyhow::{Context, Result};
 
 use crate::arch::Arch;
 
-/// Where Debian's mirrors are.
-const MIRROR: &str = "http://deb.debian.org";
+/// The base URL of Debian's mirrors.
+const MIRROR_URL: &str = "http://deb.debian.org";
 
-/// The suites that have the kernels, as lines of a list of sources.
+/// The Debian suites that contain the tested kernels, as pairs of archive and suite for
+/// `sources.list`.
 pub(in crate::test) const SUITES: [(&str, &str); 5] = [
     ("debian", "bookworm"),
     ("debian-security", "bookworm-security"),
@@ -16,68 +17,79 @@ pub(in crate::test) const SUITES: [(&str, &str); 5] = [
     ("debian", "sid"),
 ];
 
-/// Which packages' names are asked for.
-pub(in crate::test) const PACKAGES: &str = "^linux-(image|base|binary|modules)-[0-9]";
+/// The regular expression that finds kernel packages with `apt-cache search`.
+pub(in crate::test) const KERNEL_PACKAGE_PATTERN: &str = "^linux-(image|base|binary|modules)-[0-9]";
 
-/// A series of kernels, of which the newest release is tested: point releases come and
-/// go on the mirrors.
+/// A kernel series, such as 6.1, on one architecture. Its newest point release is tested, because
+/// the mirrors drop older ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::test) struct Series {
-    /// As people call it, and as the record of the verifier does.
+pub(in crate::test) struct KernelSeries {
+    /// The name of the series in `NARU_KERNELS` and in `tests/verifier.txt`.
     pub(in crate::test) name: &'static str,
-    /// The numbers that its versions begin with; none: whatever is newest.
-    prefix: &'static [u32],
+    /// The leading version numbers of the series. Empty for the series that tracks the newest
+    /// kernel.
+    version_prefix: &'static [u32],
     pub(in crate::test) arch: Arch,
-    /// How the names of its packages end.
+    /// The Debian kernel flavour, which is the suffix of the package names, such as `-amd64`.
     flavour: &'static str,
 }
 
-/// The oldest kernel that Naru supports, Debian 13's, and the newest that Debian has. One for arm64
-/// has pages of 16 KiB, like that of a Raspberry Pi 5.
-pub(in crate::test) const ALL: [Series; 7] = [
-    Series::new("6.1", &[6, 1]),
-    Series::new("6.12", &[6, 12]),
-    Series::new("newest", &[]),
-    Series::new("6.12-arm64", &[6, 12]).on_arm("-arm64-16k"),
-    Series::new("6.1-arm64", &[6, 1]).on_arm("-arm64"),
-    Series::new("newest-arm64", &[]).on_arm("-arm64"),
-    BUILT,
+/// All tested series: the oldest kernel that Naru supports, Debian 13's kernel, and the newest that
+/// Debian has. `6.12-arm64` uses 16 KiB pages, like the kernel of a Raspberry Pi 5.
+pub(in crate::test) const ALL: [KernelSeries; 7] = [
+    KernelSeries::new("6.1", &[6, 1]),
+    KernelSeries::new("6.12", &[6, 12]),
+    KernelSeries::new("newest", &[]),
+    KernelSeries::new("6.12-arm64", &[6, 12]).with_arm64_flavour("-arm64-16k"),
+    KernelSeries::new("6.1-arm64", &[6, 1]).with_arm64_flavour("-arm64"),
+    KernelSeries::new("newest-arm64", &[]).with_arm64_flavour("-arm64"),
+    BUILT_FROM_SOURCE,
 ];
 
-/// The one that is built here, by `build.sh`, and the package of its sources.
-pub(super) const BUILT: Series = Series::new("64k-arm64", &[6, 12]).on_arm("-arm64-64k");
-pub(super) const SOURCES: &str = "linux-source-6.12";
+/// The series with 64 KiB pages, which `build.sh` builds from source.
+pub(super) const BUILT_FROM_SOURCE: KernelSeries =
+    KernelSeries::new("64k-arm64", &[6, 12]).with_arm64_flavour("-arm64-64k");
+/// The Debian package with the kernel source for the series that is built locally.
+pub(super) const KERNEL_SOURCE_PACKAGE: &str = "linux-source-6.12";
 
-/// Those that every run of the tests boots. The verifier of 6.12 has its say on arm64.
-const USUAL: [Series; 3] = [ALL[0], ALL[2], ALL[3]];
+/// The series that are tested without `--all`. The verifier of 6.12 is covered by the arm64 entry.
+const DEFAULT: [KernelSeries; 3] = [ALL[0], ALL[2], ALL[3]];
 
-/// The one that Debian 12 itself has.
-pub(in crate::test) const BOOKWORM: Series = ALL[0];
+/// The series that Debian 12 (bookworm) ships.
+pub(in crate::test) const BOOKWORM: KernelSeries = ALL[0];
 
-/// The list of sources for apt.
-pub(in crate::test) fn sources() -> String {
+/// Returns the content of apt's `sources.list`.
+pub(in crate::test) fn apt_sources_list() -> String {
     let key = "/usr/share/keyrings/debian-archive-keyring.gpg";
     SUITES
         .iter()
-        .map(|(archive, suite)| format!("deb [signed-by={key}] {MIRROR}/{archive} {suite} main\n"))
+        .map(|(archive, suite)| {
+            format!("deb [signed-by={key}] {MIRROR_URL}/{archive} {suite} main\n")
+        })
         .collect()
 }
 
-/// The packages out of these that a kernel's package consists of: itself, and since
-/// Debian 14 others that have what used to be in it.
-pub(in crate::test) fn parts(package: &str, packages: &str) -> Vec<String> {
-    let version = package.strip_prefix("linux-image-").unwrap_or_default();
+/// Returns the packages in `available` that make up the kernel of `image_package`. Since Debian 14,
+/// a kernel is split into image, base, binary and modules packages.
+pub(in crate::test) fn component_packages(image_package: &str, available: &str) -> Vec<String> {
+    let version = image_package
+        .strip_prefix("linux-image-")
+        .unwrap_or_default();
     ["image", "base", "binary", "modules"]
         .map(|part| format!("linux-{part}-{version}"))
         .into_iter()
-        .filter(|part| packages.lines().any(|known| known == part))
+        .filter(|part| available.lines().any(|known| known == part))
         .collect()
 }
 
-/// The series to test: the usual ones, `all`, or those that the variable `NARU_KERNELS` names.
-pub(in crate::test) fn chosen(variable: Option<&str>, all: bool) -> Result<Vec<Series>> {
-    let Some(names) = variable else {
-        return Ok(if all { &ALL[..] } else { &USUAL }.to_vec());
+/// Returns the series to test. `env_value` is the comma-separated value of `NARU_KERNELS`; if it is
+/// unset, `all` chooses between all series and the default ones.
+pub(in crate::test) fn select_series(
+    env_value: Option<&str>,
+    all: bool,
+) -> Result<Vec<KernelSeries>> {
+    let Some(names) = env_value else {
+        return Ok(if all { &ALL[..] } else { &DEFAULT }.to_vec());
     };
     names
         .split(',')
@@ -85,25 +97,25 @@ pub(in crate::test) fn chosen(variable: Option<&str>, all: bool) -> Result<Vec<S
             let found = ALL.into_iter().find(|series| series.name == name.trim());
             found.with_context(|| {
                 let known = ALL.map(|series| series.name).join(",");
-                format!("NARU_KERNELS: no series `{name}`; choose of {known}")
+                format!("NARU_KERNELS: no series `{name}`; choose from {known}")
             })
         })
         .collect()
 }
 
-// === impl Series ===
+// === impl KernelSeries ===
 
-impl Series {
-    const fn new(name: &'static str, prefix: &'static [u32]) -> Self {
+impl KernelSeries {
+    const fn new(name: &'static str, version_prefix: &'static [u32]) -> Self {
         Self {
             name,
-            prefix,
+            version_prefix,
             arch: Arch::Amd64,
             flavour: "-amd64",
         }
     }
 
-    const fn on_arm(self, flavour: &'static str) -> Self {
+    const fn with_arm64_flavour(self, flavour: &'static str) -> Self {
         Self {
             arch: Arch::Arm64,
             flavour,
@@ -111,28 +123,32 @@ impl Series {
         }
     }
 
-    /// Whether a version belongs to it, and not to one before it: the newest takes what is left.
-    fn has(self, version: &[u32]) -> bool {
-        let of = ALL.iter().find(|it| version.starts_with(it.prefix));
-        of.is_some_and(|it| it.prefix == self.prefix)
+    /// Returns whether a kernel version belongs to this series. The `newest` series contains only
+    /// the versions that match no numbered series.
+    fn contains_version(self, version: &[u32]) -> bool {
+        let first_match = ALL
+            .iter()
+            .find(|series| version.starts_with(series.version_prefix));
+        first_match.is_some_and(|series| series.version_prefix == self.version_prefix)
     }
 
-    /// The newest of these packages that belongs to this series.
-    pub(in crate::test) fn newest<'a>(
+    /// Returns the package with the highest version among those of `packages` that belong to this
+    /// series.
+    pub(in crate::test) fn newest_package<'a>(
         self,
         packages: impl Iterator<Item = &'a str>,
     ) -> Option<&'a str> {
         packages
-            .filter_map(|package| Some((version(package, self.flavour)?, package)))
-            .filter(|(version, _)| self.has(version))
+            .filter_map(|package| Some((parse_kernel_version(package, self.flavour)?, package)))
+            .filter(|(version, _)| self.contains_version(version))
             .max()
             .map(|(_, package)| package)
     }
 }
 
-/// The numbers of a kernel's version, for packages of the ordinary kernel alone: not the
-/// one for clouds, nor the one for real time, nor one that only depends on the newest.
-fn version(package: &str, flavour: &str) -> Option<Vec<u32>> {
+/// Parses the version numbers from the name of a standard kernel image package. Returns `None` for
+/// cloud and real-time kernels, and for metapackages.
+fn parse_kernel_version(package: &str, flavour: &str) -> Option<Vec<u32>> {
     let version = package
         .strip_prefix("linux-image-")?
         .strip_suffix(flavour)?;
@@ -163,8 +179,8 @@ mod tests {
     ];
 
     #[test]
-    fn the_newest_release_of_a_series_is_found_by_number() {
-        let found = ALL.map(|series| series.newest(PACKAGES.into_iter()));
+    fn newest_package_of_a_series_is_selected_by_numeric_version() {
+        let found = ALL.map(|series| series.newest_package(PACKAGES.into_iter()));
         let expected = [
             "linux-image-6.1.0-56-amd64",
             "linux-image-6.12.117+deb12-amd64",
@@ -172,28 +188,32 @@ mod tests {
             "linux-image-6.12.95+deb12-arm64-16k",
         ];
         assert_eq!(found[..4], expected.map(Some));
-        // One that begins alike is not of the series, nor is it the newest one.
+        // A 6.12 kernel belongs neither to the series 6.1, despite the common text prefix, nor to
+        // `newest`.
         let only = ["linux-image-6.12.90+deb12.1-amd64"];
-        let found = ALL.map(|series| series.newest(only.into_iter()));
+        let found = ALL.map(|series| series.newest_package(only.into_iter()));
         assert_eq!(found, [None, Some(only[0]), None, None, None, None, None]);
     }
 
     #[test]
-    fn a_kernel_may_come_in_parts() {
-        let one = "linux-image-6.1.0-9-amd64";
-        let two = [
+    fn kernel_split_into_several_packages_resolves_to_all_of_them() {
+        let single = "linux-image-6.1.0-9-amd64";
+        let split = [
             "linux-image-7.2.13+deb14-amd64",
             "linux-modules-7.2.13+deb14-amd64",
         ];
-        let known = [one, two[0], two[1]].join("\n");
-        assert_eq!(parts(one, &known), [one]);
-        assert_eq!(parts(two[0], &known), two);
+        let known = [single, split[0], split[1]].join("\n");
+        assert_eq!(component_packages(single, &known), [single]);
+        assert_eq!(component_packages(split[0], &known), split);
     }
 
     #[test]
-    fn series_are_chosen_by_name() {
-        assert_eq!(chosen(None, true).unwrap(), ALL);
-        assert_eq!(chosen(Some("6.12, 6.1"), false).unwrap(), [ALL[1], ALL[0]]);
-        assert!(chosen(Some("6.13"), false).is_err());
+    fn series_are_selected_by_name_and_an_unknown_name_is_an_error() {
+        assert_eq!(select_series(None, true).unwrap(), ALL);
+        assert_eq!(
+            select_series(Some("6.12, 6.1"), false).unwrap(),
+            [ALL[1], ALL[0]]
+        );
+        assert!(select_series(Some("6.13"), false).is_err());
     }
 }

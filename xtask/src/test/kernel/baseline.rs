@@ -1,5 +1,5 @@
-//! The committed record of how many instructions the verifier walks for each program, by
-//! series of kernels.
+//! Reads, writes and compares `tests/verifier.txt`, the committed baseline of how many instructions
+//! the verifier processes for each eBPF program on each kernel series.
 
 use std::{collections::BTreeMap, path::PathBuf};
 
@@ -7,52 +7,53 @@ use anyhow::{Context, Result};
 
 use crate::{files, host};
 
-/// Instructions by program.
-pub(super) type Counts = BTreeMap<String, u32>;
-/// The same by series of kernels.
-pub(super) type Record = BTreeMap<String, Counts>;
+/// The number of instructions that the verifier processed, keyed by program name.
+pub(super) type InstructionCounts = BTreeMap<String, u32>;
+/// The expected instruction counts, keyed by the name of the kernel series.
+pub(super) type VerifierBaseline = BTreeMap<String, InstructionCounts>;
 
-/// By so many hundredths a count may differ from the record.
-const TOLERANCE: u32 = 20;
+/// The percentage by which an instruction count may differ from the baseline.
+const TOLERANCE_PERCENT: u32 = 20;
 
-const HEAD: &str = "\
+const FILE_HEADER: &str = "\
 # Instructions that the verifier walks for each program, by series of kernels; its limit
 # for one program is 1000000. `cargo xtask test kernel` fails where a count differs by
 # more than 20 % from what stands here, or comes near the limit. After a change that is
 # meant to cost that much, `cargo xtask verifier` writes this file anew.
 ";
 
-/// Where it is committed.
-fn path() -> PathBuf {
-    host::root().join("tests/verifier.txt")
+/// Returns the path of the committed baseline file.
+fn baseline_path() -> PathBuf {
+    host::workspace_root().join("tests/verifier.txt")
 }
 
-/// What is committed.
-pub(super) fn read() -> Result<Record> {
-    parse(&files::read(&path())?).with_context(|| path().display().to_string())
+/// Reads the baseline from `tests/verifier.txt`.
+pub(super) fn read_baseline() -> Result<VerifierBaseline> {
+    parse_baseline(&files::read(&baseline_path())?)
+        .with_context(|| baseline_path().display().to_string())
 }
 
-fn parse(text: &str) -> Result<Record> {
-    let mut record = Record::new();
+fn parse_baseline(text: &str) -> Result<VerifierBaseline> {
+    let mut baseline = VerifierBaseline::new();
     for line in text.lines().filter(|line| !line.starts_with('#')) {
         let words = line.split_once(' ');
-        let entry = words.and_then(|(series, rest)| Some((series, count(rest)?)));
+        let entry = words.and_then(|(series, rest)| Some((series, parse_program_count(rest)?)));
         let (series, (program, count)) = entry.with_context(|| {
             format!("`{line}` is not SERIES PROGRAM COUNT; run `cargo xtask verifier`")
         })?;
-        let counts = record.entry(series.to_owned()).or_default();
+        let counts = baseline.entry(series.to_owned()).or_default();
         counts.insert(program, count);
     }
-    Ok(record)
+    Ok(baseline)
 }
 
-pub(super) fn write(record: &Record) -> Result<()> {
-    files::write(&path(), to_text(record))
+pub(super) fn write_baseline(baseline: &VerifierBaseline) -> Result<()> {
+    files::write(&baseline_path(), format_baseline(baseline))
 }
 
-fn to_text(record: &Record) -> String {
-    let mut text = HEAD.to_owned();
-    for (series, counts) in record {
+fn format_baseline(baseline: &VerifierBaseline) -> String {
+    let mut text = FILE_HEADER.to_owned();
+    for (series, counts) in baseline {
         for (program, count) in counts {
             text += &format!("{series:<8}{program:<18}{count:>8}\n");
         }
@@ -60,59 +61,76 @@ fn to_text(record: &Record) -> String {
     text
 }
 
-/// Reads `NAME COUNT`, which is also what a guest says of each program.
-pub(super) fn count(text: &str) -> Option<(String, u32)> {
+/// Parses `PROGRAM COUNT`, the format used both in the baseline file and in a guest's output.
+pub(super) fn parse_program_count(text: &str) -> Option<(String, u32)> {
     let (program, count) = text.trim().split_once(' ')?;
     Some((program.to_owned(), count.trim().parse().ok()?))
 }
 
-/// What is not as on record, a sentence each.
-pub(super) fn differences(counts: &Counts, recorded: &Counts) -> Vec<String> {
-    let lost = recorded
+/// Returns a message for each program that is missing, new, or outside the tolerance compared with
+/// `expected`.
+pub(super) fn describe_differences(
+    counts: &InstructionCounts,
+    expected: &InstructionCounts,
+) -> Vec<String> {
+    let missing = expected
         .keys()
         .filter(|program| !counts.contains_key(*program));
-    let lost = lost.map(|program| format!("{program} is in the record and was not loaded"));
+    let missing = missing.map(|program| format!("{program} is in the baseline but was not loaded"));
     let differing = counts.iter().filter_map(|(program, &count)| {
-        let has = format!("{program} has {count} instructions");
-        match recorded.get(program) {
-            None => Some(format!("{has} and no record")),
-            Some(&old) if count.abs_diff(old) * 100 > old * TOLERANCE => {
-                Some(format!("{has}, on record {old}"))
+        let measured = format!("{program} has {count} instructions");
+        match expected.get(program) {
+            None => Some(format!("{measured} but is not in the baseline")),
+            Some(&old) if count.abs_diff(old) * 100 > old * TOLERANCE_PERCENT => {
+                Some(format!("{measured}, but {old} in the baseline"))
             }
             Some(_) => None,
         }
     });
-    lost.chain(differing).collect()
+    missing.chain(differing).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn counts(program: &str, count: u32) -> Counts {
-        Counts::from([(program.to_owned(), count)])
+    fn single_count(program: &str, count: u32) -> InstructionCounts {
+        InstructionCounts::from([(program.to_owned(), count)])
     }
 
     #[test]
-    fn what_is_written_is_read() {
-        let mut record = Record::from([("6.1".to_owned(), counts("naru_xdp", 123_456))]);
-        record.insert("6.12".to_owned(), counts("naru_tc_egress", 7));
-        assert_eq!(parse(&to_text(&record)).unwrap(), record);
-        assert!(parse("6.1 naru_xdp").is_err());
-        assert!(parse("6.1 naru_xdp many").is_err());
+    fn baseline_round_trips_through_text_and_malformed_lines_are_rejected() {
+        let mut baseline =
+            VerifierBaseline::from([("6.1".to_owned(), single_count("naru_xdp", 123_456))]);
+        baseline.insert("6.12".to_owned(), single_count("naru_tc_egress", 7));
+        assert_eq!(
+            parse_baseline(&format_baseline(&baseline)).unwrap(),
+            baseline
+        );
+        assert!(parse_baseline("6.1 naru_xdp").is_err());
+        assert!(parse_baseline("6.1 naru_xdp many").is_err());
     }
 
     #[test]
-    fn a_fifth_more_or_less_is_tolerated() {
-        for (count, found) in [(80_000, 0), (120_000, 0), (79_999, 1), (120_001, 1)] {
-            let differences = differences(&counts("a", count), &counts("a", 100_000));
-            assert_eq!(differences.len(), found, "{count}: {differences:?}");
+    fn instruction_count_may_differ_from_the_baseline_by_at_most_20_percent() {
+        for (count, expected_differences) in [(80_000, 0), (120_000, 0), (79_999, 1), (120_001, 1)]
+        {
+            let differences =
+                describe_differences(&single_count("a", count), &single_count("a", 100_000));
+            assert_eq!(
+                differences.len(),
+                expected_differences,
+                "{count}: {differences:?}"
+            );
         }
     }
 
     #[test]
-    fn programs_without_a_record_and_records_without_a_program_are_told() {
-        assert_eq!(differences(&counts("a", 1), &counts("b", 1)).len(), 2);
-        assert!(differences(&counts("a", 1), &counts("a", 1)).is_empty());
+    fn programs_missing_from_the_baseline_or_from_the_run_are_reported() {
+        assert_eq!(
+            describe_differences(&single_count("a", 1), &single_count("b", 1)).len(),
+            2
+        );
+        assert!(describe_differences(&single_count("a", 1), &single_count("a", 1)).is_empty());
     }
 }

@@ -1,4 +1,4 @@
-//! One virtual machine: its devices, its output, its end.
+//! Runs one QEMU guest: configures its devices, streams its output, and detects a hang or failure.
 
 use std::{
     fs::File,
@@ -15,13 +15,14 @@ use anyhow::{Context, Result, bail};
 use crate::{
     arch::Arch,
     files, host,
-    test::debian::{initramfs::Ramdisk, kernel_cache::Kernel},
+    test::debian::{initramfs::Initramfs, kernel_cache::Kernel},
 };
 
-/// What it takes to mount the host's file system; the rest is loaded from there.
-const MODULES: [&str; 4] = ["virtio_pci", "9pnet_virtio", "9p", "overlay"];
-/// All that a guest for arm64 needs.
-const ARM_MODULES: [&str; 6] = [
+/// The kernel modules that an x86-64 guest needs to mount the host's file system. It loads all
+/// other modules from that mount.
+const AMD64_MODULES: [&str; 4] = ["virtio_pci", "9pnet_virtio", "9p", "overlay"];
+/// All kernel modules that an arm64 guest needs.
+const ARM64_MODULES: [&str; 6] = [
     "virtio_mmio",
     "virtio_console",
     "veth",
@@ -30,177 +31,210 @@ const ARM_MODULES: [&str; 6] = [
     "cls_bpf",
 ];
 
-/// The kernel's command line. Hardening is costly to emulate: at a random address, QEMU translates a
-/// program anew for each start.
-const PARAMETERS: &str = "quiet panic=-1 oops=panic mitigations=off init_on_alloc=0 norandmaps";
+/// The guest's kernel command line. Hardening is disabled because it is slow to emulate: with
+/// address randomisation, QEMU translates a binary again each time it starts.
+const KERNEL_CMDLINE: &str = "quiet panic=-1 oops=panic mitigations=off init_on_alloc=0 norandmaps";
 
-/// After so long without a line a guest counts as hanging. The longest silence is that of
-/// a case that loads programs: minutes on a busy machine.
-const SILENCE: Duration = Duration::from_secs(400);
-/// How long a guest may take in all: four times what every case takes alone, as three run side by
-/// side.
-const PATIENCE: Duration = Duration::from_secs(7200);
-/// How often a kernel is booted until it comes to its first program.
-const BOOTS: u32 = 3;
-/// Lines of the guest's console that are shown where it fails.
-const CONSOLE: usize = 40;
+/// The time without output after which a guest counts as hung. A test that loads eBPF programs can
+/// be silent for minutes on a busy machine.
+const OUTPUT_TIMEOUT: Duration = Duration::from_secs(400);
+/// The limit on a guest's total run time. It is four times the duration of all cases in a single
+/// guest, because three guests run in parallel.
+const TOTAL_TIMEOUT: Duration = Duration::from_secs(7200);
+/// The maximum number of boot attempts for a guest that exits without producing any output.
+const MAX_BOOT_ATTEMPTS: u32 = 3;
+/// The number of lines shown from the guest's console and from QEMU's log after a failure.
+const LOG_LINES_ON_FAILURE: usize = 40;
 
-/// What a guest is to do.
-pub(super) struct Job {
+/// The script that a guest runs, and the files that the script needs.
+pub(super) struct GuestJob {
     pub(super) script: String,
-    /// What a guest for arm64 needs in its RAM disk, and where.
-    pub(super) copies: Vec<(PathBuf, &'static str)>,
+    /// Host files to copy into the initramfs, as pairs of host path and destination. Only arm64
+    /// guests use this.
+    pub(super) host_files: Vec<(PathBuf, &'static str)>,
 }
 
-/// Boots a kernel, runs the job, and hands on each line of what it prints; fails unless the guest
-/// comes to its end with all programs successful, and shows the end of the console then.
-pub(super) fn run(kernel: &Kernel, job: &Job, line: &mut dyn FnMut(&str)) -> Result<()> {
+/// Boots `kernel`, runs `job`, and passes each output line to `on_line`. Unless the job finishes
+/// with every command successful, prints the end of the console log and fails.
+pub(super) fn run_job(
+    kernel: &Kernel,
+    job: &GuestJob,
+    on_line: &mut dyn FnMut(&str),
+) -> Result<()> {
     let name = format!("kernel-{}", kernel.series.name);
-    let file = |end: &str| host::target().join("xtask").join(format!("{name}{end}"));
-    let (disk, console, said) = (file(".cpio"), file(".log"), file("-qemu.log"));
-    let (init, modules, mut qemu) = match kernel.series.arch {
-        Arch::Amd64 => (include_str!("init.sh"), &MODULES[..], pc()),
-        Arch::Arm64 => (include_str!("arm64.sh"), &ARM_MODULES[..], board()),
+    let file = |suffix: &str| {
+        host::target_dir()
+            .join("xtask")
+            .join(format!("{name}{suffix}"))
     };
-    let ramdisk = Ramdisk {
-        init,
+    let (initramfs_path, console, qemu_log) = (file(".cpio"), file(".log"), file("-qemu.log"));
+    let (init, modules, mut qemu) = match kernel.series.arch {
+        Arch::Amd64 => (
+            include_str!("init.sh"),
+            &AMD64_MODULES[..],
+            amd64_qemu_command(),
+        ),
+        Arch::Arm64 => (
+            include_str!("arm64.sh"),
+            &ARM64_MODULES[..],
+            arm64_qemu_command(),
+        ),
+    };
+    let initramfs = Initramfs {
+        init_script: init,
         modules,
-        copies: &job.copies,
-        files: &[
+        host_files: &job.host_files,
+        text_files: &[
             ("guest.sh", include_str!("guest.sh")),
             ("job.sh", &job.script),
         ],
     };
-    ramdisk.write(&disk, kernel)?;
-    let log = File::create(&said).with_context(|| format!("cannot write {}", said.display()))?;
-    equip(&mut qemu, kernel, &disk, &console);
+    initramfs.write_archive(&initramfs_path, kernel)?;
+    let log =
+        File::create(&qemu_log).with_context(|| format!("cannot write {}", qemu_log.display()))?;
+    add_common_qemu_args(&mut qemu, kernel, &initramfs_path, &console);
     qemu.stderr(log);
     let mut boots = 0;
-    let outcome = loop {
+    let result = loop {
         let mut silent = true;
-        let outcome = watch(&mut qemu, &mut |text| {
+        let result = run_qemu(&mut qemu, &mut |text| {
             silent = false;
-            line(text);
+            on_line(text);
         });
         boots += 1;
-        if !silent || outcome.is_err() || boots == BOOTS {
-            break outcome;
+        if !silent || result.is_err() || boots == MAX_BOOT_ATTEMPTS {
+            break result;
         }
-        // QEMU may emulate code while the kernel patches it, which ends in an Oops at once.
-        eprintln!("kernel {} has not booted; again", kernel.release);
+        // QEMU may execute code while the booting kernel patches it, which causes an immediate
+        // Oops.
+        eprintln!("kernel {} failed to boot; retrying", kernel.release);
     };
-    if matches!(outcome, Ok(true)) {
+    if matches!(result, Ok(true)) {
         return Ok(());
     }
-    for (what, path) in [
-        ("QEMU's own words", said),
+    for (title, path) in [
+        ("QEMU's error output", qemu_log),
         ("the end of the guest's console", console),
     ] {
-        let lines = files::last_lines(&path, CONSOLE).join("\n  ");
-        eprintln!("---- {what}, {}\n  {lines}", path.display());
+        let lines = files::last_lines(&path, LOG_LINES_ON_FAILURE).join("\n  ");
+        eprintln!("---- {title}, {}\n  {lines}", path.display());
     }
-    outcome?;
-    bail!("the guest has not come to its end with all programs successful")
+    result?;
+    bail!("the guest did not finish, or one of its commands failed")
 }
 
-/// The hub of each network card, which has the card's number at the end of its address.
-const HUBS: [u8; 4] = [0, 0, 1, 1];
+/// The QEMU hub that each NIC connects to, indexed by NIC number. That number is also the last
+/// digit of the NIC's MAC address.
+const NIC_HUBS: [u8; 4] = [0, 0, 1, 1];
 
-/// What all machines have: among it two lines, for the kernel and for the tests.
-fn equip(qemu: &mut Command, kernel: &Kernel, disk: &Path, console: &Path) {
+/// Adds the QEMU arguments that both architectures share, including two serial channels: one for
+/// the kernel console and one for test output.
+fn add_common_qemu_args(
+    qemu: &mut Command,
+    kernel: &Kernel,
+    initramfs_path: &Path,
+    console: &Path,
+) {
     qemu.args(["-nodefaults", "-no-user-config", "-no-reboot"])
         .args(["-display", "none", "-monitor", "none"])
         .args(["-m", "2G"])
-        // In software, so that it is the same on every machine.
+        // Uses software emulation, so that the guest behaves the same on every host.
         .args(["-accel", "tcg,thread=multi"])
         .args(["-serial", &format!("file:{}", console.display())])
         .args(["-chardev", "stdio,id=tests", "-kernel"])
-        .arg(kernel.image())
+        .arg(kernel.image_path())
         .arg("-initrd")
-        .arg(disk)
+        .arg(initramfs_path)
         .stdin(Stdio::null())
         .stdout(Stdio::piped());
 }
 
-/// A machine with the processor of a Raspberry Pi 5.
-fn board() -> Command {
+/// Returns the QEMU command for an arm64 guest with the CPU of a Raspberry Pi 5.
+fn arm64_qemu_command() -> Command {
     let mut qemu = Command::new("qemu-system-aarch64");
     qemu.args(["-machine", "virt", "-cpu", "cortex-a76", "-smp", "2"])
         .args(["-device", "virtio-serial-device"])
         .args(["-device", "virtconsole,chardev=tests"])
-        .args(["-append", &format!("console=ttyAMA0 {PARAMETERS}")]);
+        .args(["-append", &format!("console=ttyAMA0 {KERNEL_CMDLINE}")]);
     qemu
 }
 
-/// A machine with the host's file system to read, and two network cards on each of two hubs of their
-/// own.
-fn pc() -> Command {
+/// Returns the QEMU command for an x86-64 guest. It has read-only access to the host's file system,
+/// and two NICs on each of two isolated hubs.
+fn amd64_qemu_command() -> Command {
     let mut qemu = Command::new("qemu-system-x86_64");
-    // Newer models are slower to emulate. A second processor would spin while the first has no core.
+    // Newer CPU models are slower to emulate. A second vCPU would spin while the host has
+    // descheduled the first.
     qemu.args(["-machine", "q35", "-cpu", "Nehalem", "-smp", "1"])
         .args(["-device", "isa-serial,chardev=tests,index=1"])
-        .args(["-append", &format!("console=ttyS0 {PARAMETERS}")])
+        .args(["-append", &format!("console=ttyS0 {KERNEL_CMDLINE}")])
         .args([
             "-virtfs",
             "local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap",
         ]);
-    for (card, hub) in HUBS.iter().enumerate() {
-        qemu.args(["-netdev", &format!("hubport,hubid={hub},id=net{card}")]);
+    for (nic, hub) in NIC_HUBS.iter().enumerate() {
+        qemu.args(["-netdev", &format!("hubport,hubid={hub},id=net{nic}")]);
         qemu.args([
             "-device",
-            // No code to boot from the network: its package may not be there.
-            &format!("virtio-net-pci,netdev=net{card},mac=52:54:00:6e:61:0{card},romfile="),
+            // Disables the network boot ROM, whose package may not be installed.
+            &format!("virtio-net-pci,netdev=net{nic},mac=52:54:00:6e:61:0{nic},romfile="),
         ]);
     }
     qemu
 }
 
-/// Runs the machine to its end; true where the script says that all went well.
-fn watch(qemu: &mut Command, line: &mut dyn FnMut(&str)) -> Result<bool> {
+/// Runs QEMU until it exits, and kills it if the guest hangs. Returns whether the guest's script
+/// reported success.
+fn run_qemu(qemu: &mut Command, on_line: &mut dyn FnMut(&str)) -> Result<bool> {
     let mut guest = qemu
         .spawn()
         .context("cannot run QEMU; `cargo xtask setup` installs it")?;
-    let outcome = follow(&mut guest, Instant::now() + PATIENCE, line);
-    if outcome.is_err() {
-        // One that has ended by now need not be killed.
+    let result = read_guest_output(&mut guest, Instant::now() + TOTAL_TIMEOUT, on_line);
+    if result.is_err() {
+        // `kill` may fail if QEMU has already exited, which is harmless.
         let _ = guest.kill();
     }
     let status = guest.wait().context("cannot wait for QEMU")?;
-    let success = outcome?;
+    let success = result?;
     if !status.success() {
         bail!("QEMU failed: {status}");
     }
     Ok(success)
 }
 
-/// Reads the guest's output to its end.
-fn follow(guest: &mut Child, deadline: Instant, line: &mut dyn FnMut(&str)) -> Result<bool> {
+/// Passes each line of the guest's output to `on_line` until the output ends. Returns whether the
+/// script reported success, or fails on a timeout.
+fn read_guest_output(
+    guest: &mut Child,
+    deadline: Instant,
+    on_line: &mut dyn FnMut(&str),
+) -> Result<bool> {
     let output = guest.stdout.take().context("QEMU has no output")?;
     let (sender, lines) = mpsc::channel();
-    thread::spawn(move || read(output, &sender));
+    thread::spawn(move || forward_lines(output, &sender));
     let mut success = false;
     loop {
-        let left = deadline.saturating_duration_since(Instant::now());
-        match lines.recv_timeout(left.min(SILENCE)) {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        match lines.recv_timeout(remaining.min(OUTPUT_TIMEOUT)) {
             Ok(text) => {
                 success |= text == "guest: done 0";
-                line(&text);
+                on_line(&text);
             }
             Err(RecvTimeoutError::Disconnected) => return Ok(success),
             Err(RecvTimeoutError::Timeout) => {
                 bail!(
-                    "the guest hangs: silent for {} s, or not at its end after {} s",
-                    SILENCE.as_secs(),
-                    PATIENCE.as_secs()
+                    "the guest hangs: no output for {} s, or not finished after {} s",
+                    OUTPUT_TIMEOUT.as_secs(),
+                    TOTAL_TIMEOUT.as_secs()
                 )
             }
         }
     }
 }
 
-fn read(output: impl Read, sender: &mpsc::Sender<String>) {
+fn forward_lines(output: impl Read, sender: &mpsc::Sender<String>) {
     for line in BufReader::new(output).split(b'\n').map_while(Result::ok) {
-        // A terminal ends lines with two characters.
+        // The serial terminal ends lines with CR LF.
         let text = String::from_utf8_lossy(&line);
         if sender.send(text.trim_end_matches('\r').to_owned()).is_err() {
             return;

@@ -1,9 +1,9 @@
-//! The tier `kernel`: what may differ between kernels, in virtual machines with those of
-//! [`series::ALL`]. The verifier must accept every program, packets go through them, and real
-//! traffic goes by devices that the host's kernel may not have.
+//! The `kernel` tier: tests kernel-dependent behaviour in virtual machines that boot the kernels of
+//! [`series::ALL`]. It checks that the verifier accepts every program, runs the packet tests, and
+//! sends real traffic through device types that the host's kernel may lack.
 //!
-//! The processor is emulated, so that this runs wherever QEMU does and needs no rights:
-//! root is only who is root inside.
+//! The CPU is emulated in software, so the tier runs wherever QEMU does and needs no root
+//! privileges on the host.
 
 mod baseline;
 mod guest;
@@ -19,303 +19,361 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 
-use self::{baseline::Counts, guest::Job};
+use self::{baseline::InstructionCounts, guest::GuestJob};
 use super::{
-    cargo_test::{ALL, built, executables},
+    cargo_test::{ALL_CASES_ENV_VAR, build_test_binaries, build_tier_binaries},
     debian::{
-        kernel_cache::{Kernel, Store},
-        series::{self, Series},
+        kernel_cache::{Kernel, KernelCache},
+        series::{self, KernelSeries},
     },
-    results::{Count, Reader, Tally},
+    results::{LibtestParser, TestCounts, TestResults},
     tier::Tier,
 };
 use crate::{arch::Arch, host, setup};
 
 pub(crate) const HELP: &str = "\
-Boots each x86-64 kernel of the tier `kernel`, loads the programs, and writes what the verifier
-counted to tests/verifier.txt, for you to look at and commit.
+Boots each x86-64 kernel of the tier `kernel`, loads the programs, and writes the verifier's instruction
+counts to tests/verifier.txt, for you to review and commit.
 
 NARU_KERNELS=6.1,newest-arm64 chooses the kernels of `cargo xtask test kernel`.";
 
-/// What loads the programs: the test program that runs in the guests alone, and a word of its test.
-const VERIFIER: (&[&str], &str) = (&["kernel"], "verifier");
+/// The test binary and the name filter that select the verifier test, which only loads the eBPF
+/// programs.
+const VERIFIER_TEST: (&[&str], &str) = (&["kernel"], "verifier");
 
-/// Guests that run side by side.
-const AT_ONCE: usize = 3;
+/// The number of guests that run in parallel.
+const PARALLEL_GUESTS: usize = 3;
 
-/// What each guest is to do.
-type Jobs<'a> = dyn Fn(&Kernel) -> Result<Job> + Sync + 'a;
+/// A function that creates the job for the guest of a given kernel.
+type JobFactory<'a> = dyn Fn(&Kernel) -> Result<GuestJob> + Sync + 'a;
 
-/// How a kernel fared.
-struct Outcome {
-    series: Series,
-    /// The series, and the release where it was found.
-    name: String,
-    tally: Tally,
-    took: Duration,
-    /// What the verifier has counted.
-    counts: Counts,
+/// The test results and verifier statistics from one kernel.
+struct KernelResult {
+    series: KernelSeries,
+    /// The label for output: the series name, followed by the kernel release once that is known.
+    label: String,
+    results: TestResults,
+    elapsed: Duration,
+    /// The number of instructions that the verifier processed for each program.
+    verifier_counts: InstructionCounts,
 }
 
-/// Why this machine cannot run the tier, whatever is installed.
-pub(super) fn obstacle() -> Option<&'static str> {
+/// Returns the reason why this machine cannot run the tier even with all prerequisites installed,
+/// or `None` if it can.
+pub(super) fn unsupported_reason() -> Option<&'static str> {
     if env::consts::ARCH != "x86_64" {
-        Some("the guests run this machine's programs on Debian's kernels for x86-64")
-    } else if host::find("apt-get").is_none() || host::find("dpkg-deb").is_none() {
-        Some("the kernels come as Debian packages, by apt-get and dpkg-deb")
+        Some(
+            "the host must be x86-64, because the guests run its binaries on Debian's x86-64 kernels",
+        )
+    } else if host::find_executable("apt-get").is_none()
+        || host::find_executable("dpkg-deb").is_none()
+    {
+        Some("apt-get and dpkg-deb are needed to download and unpack Debian's kernels")
     } else {
         None
     }
 }
 
-/// Runs the tier: all kernels load and verify the programs, and run what
-/// may differ between them. With `all` each runs every case of the packet tier too. `tail` goes to the
-/// test programs.
-pub(super) fn run(all: bool, tail: &[String]) -> Result<Tally> {
-    let committed = baseline::read()?;
-    let programs = Programs::build()?;
-    let job = |kernel: &Kernel| {
+/// Runs the `kernel` tier: each kernel loads the eBPF programs and runs the kernel-dependent tests.
+/// With `all`, each also runs every case of the `packet` tier. `test_args` is passed to the test
+/// binaries.
+pub(super) fn run_tier(all: bool, test_args: &[String]) -> Result<TestResults> {
+    let baseline = baseline::read_baseline()?;
+    let binaries = GuestBinaries::build()?;
+    let create_job = |kernel: &Kernel| {
         if kernel.series.arch == Arch::Arm64 {
-            on_arm(all, tail)
+            build_arm64_job(all, test_args)
         } else {
-            programs.job(kernel, Tier::Kernel.named(), all, tail)
+            binaries.test_job(kernel, Tier::Kernel.listed_test_binaries(), all, test_args)
         }
     };
-    let variable = env::var("NARU_KERNELS").ok();
-    let mut outcomes = each_kernel(series::chosen(variable.as_deref(), all)?, &job)?;
-    for outcome in outcomes
+    let env_value = env::var("NARU_KERNELS").ok();
+    let mut kernel_results = run_on_kernels(
+        series::select_series(env_value.as_deref(), all)?,
+        &create_job,
+    )?;
+    for result in kernel_results
         .iter_mut()
-        .filter(|it| it.series.arch == Arch::Amd64)
+        .filter(|result| result.series.arch == Arch::Amd64)
     {
-        // A part of the tests may be without the one that counts.
-        if tail.is_empty() || !outcome.counts.is_empty() {
-            let recorded = committed.get(outcome.series.name);
-            outcome.hold_against(recorded.unwrap_or(&Counts::new()));
+        // A filtered run may have skipped the verifier test.
+        if test_args.is_empty() || !result.verifier_counts.is_empty() {
+            let expected = baseline.get(result.series.name);
+            result.compare_with_baseline(expected.unwrap_or(&InstructionCounts::new()));
         }
     }
-    Ok(account(outcomes))
+    Ok(summarize_kernel_results(kernel_results))
 }
 
-/// `cargo xtask verifier`: writes the record anew.
-pub(crate) fn record() -> Result<ExitCode> {
-    setup::demand(Tier::Kernel.needs())?;
-    if let Some(reason) = obstacle() {
+/// Runs `cargo xtask verifier`, which measures the verifier's instruction counts and rewrites
+/// `tests/verifier.txt`.
+pub(crate) fn update_verifier_baseline() -> Result<ExitCode> {
+    setup::require(Tier::Kernel.setup_tasks())?;
+    if let Some(reason) = unsupported_reason() {
         bail!(reason);
     }
-    let programs = Programs::build()?;
-    let recorded = series::ALL.into_iter().filter(|it| it.arch == Arch::Amd64);
-    let outcomes = each_kernel(recorded.collect(), &|kernel| programs.load(kernel))?;
-    // The first time there is none.
-    let mut record = baseline::read().unwrap_or_default();
-    for outcome in outcomes.iter().filter(|it| it.tally.count.failed == 0) {
-        record.insert(outcome.series.name.to_owned(), outcome.counts.clone());
+    let binaries = GuestBinaries::build()?;
+    let amd64_series = series::ALL
+        .into_iter()
+        .filter(|series| series.arch == Arch::Amd64);
+    let kernel_results = run_on_kernels(amd64_series.collect(), &|kernel| {
+        binaries.verifier_job(kernel)
+    })?;
+    // The file does not exist on the first run.
+    let mut baseline = baseline::read_baseline().unwrap_or_default();
+    for result in kernel_results
+        .iter()
+        .filter(|result| result.results.counts.failed == 0)
+    {
+        baseline.insert(
+            result.series.name.to_owned(),
+            result.verifier_counts.clone(),
+        );
     }
-    let tally = account(outcomes);
-    baseline::write(&record)?;
+    let total = summarize_kernel_results(kernel_results);
+    baseline::write_baseline(&baseline)?;
     println!("written: tests/verifier.txt");
-    if tally.count.failed > 0 {
-        bail!("what stands there of the kernels that failed is as old as it was");
+    if total.counts.failed > 0 {
+        bail!("some kernels failed, so their counts were not updated");
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Runs a job on each kernel, some at once.
-fn each_kernel(all: Vec<Series>, job: &Jobs<'_>) -> Result<Vec<Outcome>> {
-    let store = Store::open()?;
-    // All first, so that a slow mirror is met before the waiting begins.
-    let kernels: Vec<_> = all.iter().map(|series| store.kernel(*series)).collect();
-    let mut outcomes: Vec<_> = all.into_iter().map(Outcome::new).collect();
-    let queue = Mutex::new(outcomes.iter_mut().zip(kernels));
+/// Boots the kernel of each series with its job, several in parallel, and returns one result per
+/// series.
+fn run_on_kernels(
+    selected: Vec<KernelSeries>,
+    create_job: &JobFactory<'_>,
+) -> Result<Vec<KernelResult>> {
+    let cache = KernelCache::open()?;
+    // Downloads all kernels before booting any, so that a slow mirror shows up before the long test
+    // run.
+    let kernels: Vec<_> = selected
+        .iter()
+        .map(|series| cache.ensure_kernel(*series))
+        .collect();
+    let mut kernel_results: Vec<_> = selected.into_iter().map(KernelResult::new).collect();
+    let queue = Mutex::new(kernel_results.iter_mut().zip(kernels));
     let next = || queue.lock().unwrap_or_else(PoisonError::into_inner).next();
     thread::scope(|scope| {
-        for _ in 0..AT_ONCE {
+        for _ in 0..PARALLEL_GUESTS {
             scope.spawn(|| {
-                while let Some((outcome, kernel)) = next() {
-                    if let Err(error) = kernel.and_then(|kernel| outcome.boot(&kernel, job)) {
-                        outcome.failed(&format!("{error:#}"));
+                while let Some((result, kernel)) = next() {
+                    if let Err(error) =
+                        kernel.and_then(|kernel| result.boot_and_run_tests(&kernel, create_job))
+                    {
+                        result.report_failure(&format!("{error:#}"));
                     }
                 }
             });
         }
     });
     drop(queue);
-    Ok(outcomes)
+    Ok(kernel_results)
 }
 
-/// Prints a line for each kernel, and sums up what all of them have said.
-fn account(outcomes: Vec<Outcome>) -> Tally {
-    let mut total = Tally::default();
-    let kernels = outcomes.len();
+/// Prints a summary line for each kernel, and returns the combined results.
+fn summarize_kernel_results(kernel_results: Vec<KernelResult>) -> TestResults {
+    let mut total = TestResults::default();
+    let kernel_count = kernel_results.len();
     println!();
-    for outcome in outcomes {
-        let (name, mut tally) = (outcome.name, outcome.tally);
-        let Count { passed, failed, .. } = tally.count;
-        let took = outcome.took.as_secs_f32();
-        println!("kernel {name:<40}{passed:>5} passed{failed:>5} failed{took:>8.1} s");
-        for (_, test) in &mut tally.times {
+    for result in kernel_results {
+        let (name, mut results) = (result.label, result.results);
+        let TestCounts { passed, failed, .. } = results.counts;
+        let seconds = result.elapsed.as_secs_f32();
+        println!("kernel {name:<40}{passed:>5} passed{failed:>5} failed{seconds:>8.1} s");
+        for (_, test) in &mut results.durations {
             *test = format!("{name}: {test}");
         }
-        for said in &mut tally.failures {
-            *said = format!("kernel {name}\n{said}");
+        for output in &mut results.failure_outputs {
+            *output = format!("kernel {name}\n{output}");
         }
-        total += tally;
+        total += results;
     }
-    let cases = total.count.passed + total.count.failed;
-    println!("{cases} cases on {kernels} kernels");
+    let cases = total.counts.passed + total.counts.failed;
+    println!("{cases} cases on {kernel_count} kernels");
     total
 }
 
-// === impl Outcome ===
+// === impl KernelResult ===
 
-impl Outcome {
-    fn new(series: Series) -> Self {
+impl KernelResult {
+    fn new(series: KernelSeries) -> Self {
         Self {
             series,
-            name: series.name.to_owned(),
-            tally: Count::FAILED.into(),
-            took: Duration::ZERO,
-            counts: Counts::new(),
+            label: series.name.to_owned(),
+            results: TestCounts::ONE_FAILED.into(),
+            elapsed: Duration::ZERO,
+            verifier_counts: InstructionCounts::new(),
         }
     }
 
-    fn boot(&mut self, kernel: &Kernel, job: &Jobs<'_>) -> Result<()> {
+    fn boot_and_run_tests(&mut self, kernel: &Kernel, create_job: &JobFactory<'_>) -> Result<()> {
         let series = kernel.series.name;
-        self.name = format!("{series}: {}", kernel.release);
-        println!("---- kernel {}", self.name);
-        let job = job(kernel)?;
-        let mut reader = Reader::default();
+        self.label = format!("{series}: {}", kernel.release);
+        println!("---- kernel {}", self.label);
+        let job = create_job(kernel)?;
+        let mut parser = LibtestParser::default();
         let started = Instant::now();
-        let outcome = guest::run(kernel, &job, &mut |line| {
+        let guest_result = guest::run_job(kernel, &job, &mut |line| {
             println!("{series:<13}| {line}");
-            reader.line(line);
-            let counted = line.strip_prefix("verifier: ").and_then(baseline::count);
-            self.counts.extend(counted);
+            parser.parse_line(line);
+            let program_count = line
+                .strip_prefix("verifier: ")
+                .and_then(baseline::parse_program_count);
+            self.verifier_counts.extend(program_count);
         });
-        self.tally = reader.finish(outcome.is_ok());
-        self.took = started.elapsed();
-        outcome
+        self.results = parser.finish(guest_result.is_ok());
+        self.elapsed = started.elapsed();
+        guest_result
     }
 
-    /// Counts a test more: whether the record is what is committed of it.
-    fn hold_against(&mut self, recorded: &Counts) {
-        let differences = baseline::differences(&self.counts, recorded);
+    /// Compares the verifier's instruction counts with the committed baseline, and records the
+    /// comparison as one more test.
+    fn compare_with_baseline(&mut self, expected: &InstructionCounts) {
+        let differences = baseline::describe_differences(&self.verifier_counts, expected);
         if differences.is_empty() {
-            self.tally.count.passed += 1;
+            self.results.counts.passed += 1;
             return;
         }
-        self.tally.count.failed += 1;
-        let remedy = "if that is meant: `cargo xtask verifier` records what there is now";
-        self.failed(&format!("{}\n{remedy}", differences.join("\n")));
+        self.results.counts.failed += 1;
+        let hint = "if this is intended, run `cargo xtask verifier` to record the new counts";
+        self.report_failure(&format!("{}\n{hint}", differences.join("\n")));
     }
 
-    /// Tells at once, and at the end, what has failed beside tests.
-    fn failed(&mut self, why: &str) {
-        eprintln!("!!!! kernel {}: {why}", self.series.name);
-        self.tally.failures.push(why.to_owned());
+    /// Prints a failure that does not belong to a test, and stores it for the final summary.
+    fn report_failure(&mut self, reason: &str) {
+        eprintln!("!!!! kernel {}: {reason}", self.series.name);
+        self.results.failure_outputs.push(reason.to_owned());
     }
 }
 
-/// What runs in the guests, built.
-struct Programs {
-    /// Where the agent and the lab are.
-    dir: PathBuf,
-    tests: Vec<PathBuf>,
+/// The compiled binaries that the x86-64 guests run.
+struct GuestBinaries {
+    /// The directory that contains `naru` and `naru-lab`.
+    bin_dir: PathBuf,
+    test_binaries: Vec<PathBuf>,
 }
 
-// === impl Programs ===
+// === impl GuestBinaries ===
 
-impl Programs {
+impl GuestBinaries {
     fn build() -> Result<Self> {
-        let dir = host::programs()?;
-        let tests = executables(Tier::Kernel)?;
-        Ok(Self { dir, tests })
+        let dir = host::build_debug_binaries()?;
+        let tests = build_tier_binaries(Tier::Kernel)?;
+        Ok(Self {
+            bin_dir: dir,
+            test_binaries: tests,
+        })
     }
 
-    /// Has the guest load the programs and no more.
-    fn load(&self, kernel: &Kernel) -> Result<Job> {
-        let (names, test) = VERIFIER;
-        self.job(kernel, names, false, &[test.to_owned()])
+    /// Returns a job that runs only the verifier test, which loads the eBPF programs.
+    fn verifier_job(&self, kernel: &Kernel) -> Result<GuestJob> {
+        let (names, test) = VERIFIER_TEST;
+        self.test_job(kernel, names, false, &[test.to_owned()])
     }
 
-    /// What the guest's script is to do.
-    fn job(&self, kernel: &Kernel, names: &[&str], all: bool, tail: &[String]) -> Result<Job> {
-        let mut job = format!(
+    /// Returns a job whose script sets up the guest's environment and runs the test binaries in
+    /// `names`.
+    fn test_job(
+        &self,
+        kernel: &Kernel,
+        names: &[&str],
+        all: bool,
+        test_args: &[String],
+    ) -> Result<GuestJob> {
+        let mut script = format!(
             "modules {}\n",
-            quoted(&kernel.modules().display().to_string())
+            shell_quote(&kernel.modules_dir().display().to_string())
         );
         for (variable, program) in [("NARU_BIN", "naru"), ("NARU_LAB_BIN", "naru-lab")] {
-            let path = quoted(&self.dir.join(program).display().to_string());
-            job += &format!("export {variable}={path}\n");
+            let path = shell_quote(&self.bin_dir.join(program).display().to_string());
+            script += &format!("export {variable}={path}\n");
         }
-        job += "export NARU_KERNEL_GUEST=1\n";
+        script += "export NARU_KERNEL_GUEST=1\n";
         if all {
-            job += &format!("export {ALL}=1\n");
+            script += &format!("export {ALL_CASES_ENV_VAR}=1\n");
         }
         for name in names {
-            let path = self.tests.iter().find(|path| is_program(path, name));
-            let path = path.with_context(|| format!("cargo has built no test program {name}"))?;
-            job += &line(&path.display().to_string(), tail);
+            let path = self
+                .test_binaries
+                .iter()
+                .find(|path| is_test_binary_named(path, name));
+            let path =
+                path.with_context(|| format!("cargo did not build the test binary {name}"))?;
+            script += &test_script_line(&path.display().to_string(), test_args);
         }
-        Ok(Job {
-            script: job,
-            copies: Vec::new(),
+        Ok(GuestJob {
+            script,
+            host_files: Vec::new(),
         })
     }
 }
 
-/// Builds for arm64 beforehand, with processor time that nobody else wants.
-pub(super) fn prepare() {
-    if let Err(error) = host::idle().and_then(|()| built(packet_for_arm().arg("--quiet"))) {
+/// Builds the arm64 packet tests ahead of time, at idle CPU priority.
+pub(super) fn prebuild_arm64_tests() {
+    if let Err(error) = host::set_idle_priority()
+        .and_then(|()| build_test_binaries(arm64_packet_test_command().arg("--quiet")))
+    {
         eprintln!("building for arm64: {error:#}; the tier kernel tries again");
     }
 }
 
-fn packet_for_arm() -> Command {
-    let mut cargo = Arch::Arm64.cargo("test");
+fn arm64_packet_test_command() -> Command {
+    let mut cargo = Arch::Arm64.cargo_command("test");
     cargo.args(["--profile=guest", "-p", "naru-tests"]);
     cargo.args(["--no-default-features", "--test=packet"]);
     cargo
 }
 
-/// Builds what a guest for arm64 runs: the packet cases, and with `all` the agent.
-fn on_arm(all: bool, tail: &[String]) -> Result<Job> {
-    // Guests share what is downloaded and installed here.
-    static TURN: Mutex<()> = Mutex::new(());
-    let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
-    let packet = built(&mut packet_for_arm())?
+/// Builds the packet tests for arm64, and with `all` also the agent. Returns the job that runs them
+/// in an arm64 guest.
+fn build_arm64_job(all: bool, test_args: &[String]) -> Result<GuestJob> {
+    // Serialises the callers, because all arm64 guests share the downloads and installations below.
+    static BUILD_LOCK: Mutex<()> = Mutex::new(());
+    let _guard = BUILD_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+    let packet = build_test_binaries(&mut arm64_packet_test_command())?
         .pop()
-        .context("cargo has built no packet cases")?;
-    let mut job = Job {
-        script: line("packet", tail),
-        copies: vec![(Store::open()?.userland()?, "."), (packet, "bin/packet")],
+        .context("cargo did not build the packet tests")?;
+    let mut job = GuestJob {
+        script: test_script_line("packet", test_args),
+        host_files: vec![
+            (KernelCache::open()?.ensure_arm64_rootfs()?, "."),
+            (packet, "bin/packet"),
+        ],
     };
     if all {
-        setup::demand(&[setup::Need::Cross])?;
-        job.copies.push((Arch::Arm64.naru()?, "bin/naru"));
-        job.script = format!("export {ALL}=1\n{}agent\n", job.script);
+        setup::require(&[setup::Task::Cross])?;
+        job.host_files
+            .push((Arch::Arm64.build_static_naru()?, "bin/naru"));
+        job.script = format!("export {ALL_CASES_ENV_VAR}=1\n{}agent\n", job.script);
     }
     Ok(job)
 }
 
-/// The line of a guest's script that runs a test program.
-fn line(program: &str, tail: &[String]) -> String {
-    let mut words = vec![quoted(program)];
-    words.extend(tail.iter().map(|it| quoted(it)));
-    if !tail.iter().any(|word| word.starts_with("--test-threads")) {
-        // With one thread fewer sets of programs are loaded, and guests run side by side as it is.
+/// Returns the line of the guest's script that runs a test binary with `test_args`.
+fn test_script_line(program: &str, test_args: &[String]) -> String {
+    let mut words = vec![shell_quote(program)];
+    words.extend(test_args.iter().map(|arg| shell_quote(arg)));
+    if !test_args
+        .iter()
+        .any(|word| word.starts_with("--test-threads"))
+    {
+        // A single thread loads fewer copies of the eBPF programs, and the guests already run in
+        // parallel.
         words.push("--test-threads=1".into());
     }
     format!("run {}\n", words.join(" "))
 }
 
-/// Whether a path is that of a test program: cargo adds a hash to the name.
-fn is_program(path: &Path, name: &str) -> bool {
+/// Returns whether `path` is the test binary `name`, ignoring the hash that cargo appends.
+fn is_test_binary_named(path: &Path, name: &str) -> bool {
     let file = path.file_name().unwrap_or_default().to_string_lossy();
     file.rsplit_once('-').is_some_and(|(stem, _)| stem == name)
 }
 
-/// A word as the shell takes it.
-fn quoted(word: &str) -> String {
+/// Quotes a word so that the shell takes it literally.
+fn shell_quote(word: &str) -> String {
     format!("'{}'", word.replace('\'', "'\\''"))
 }
 
@@ -324,14 +382,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_is_found_by_its_name() {
+    fn test_binary_is_matched_by_name_ignoring_the_cargo_hash() {
         let path = Path::new("/t/deps/packet-0af3");
-        assert!(is_program(path, "packet") && !is_program(path, "kernel"));
+        assert!(is_test_binary_named(path, "packet") && !is_test_binary_named(path, "kernel"));
     }
 
     #[test]
-    fn words_reach_the_guest_as_they_are() {
-        assert_eq!(quoted("a b"), "'a b'");
-        assert_eq!(quoted("it's"), r"'it'\''s'");
+    fn shell_quoting_preserves_spaces_and_single_quotes() {
+        assert_eq!(shell_quote("a b"), "'a b'");
+        assert_eq!(shell_quote("it's"), r"'it'\''s'");
     }
 }

@@ -1,4 +1,5 @@
-//! What can be said about the testbed without booting it.
+//! Static checks of the testbed's scripts, the Vagrantfile and the systemd unit, which need no
+//! virtual machine.
 
 use std::process::Command;
 
@@ -6,31 +7,31 @@ use anyhow::{Context, Result, bail};
 
 use crate::{
     files, host,
-    test::lint::{Outcome, Piece},
+    test::lint::{Check, CheckOutcome},
 };
 
-pub(super) const PIECES: &[Piece] = &[
-    ("the scripts please shellcheck", scripts),
-    ("the Vagrantfile is valid, by whatever provider", vagrant),
-    ("the service's file is valid", service),
+pub(super) const CHECKS: &[Check] = &[
+    ("the scripts pass shellcheck", check_provision_scripts),
+    ("the Vagrantfile is valid", check_vagrantfile),
+    ("the systemd unit is valid", check_systemd_unit),
 ];
 
-fn scripts() -> Result<Outcome> {
-    let mut scripts = files::list(&host::root().join("vagrant/provision"))?;
-    scripts.retain(|path| path.extension().is_some_and(|end| end == "sh"));
+fn check_provision_scripts() -> Result<CheckOutcome> {
+    let mut scripts = files::list_dir(&host::workspace_root().join("vagrant/provision"))?;
+    scripts.retain(|path| path.extension().is_some_and(|extension| extension == "sh"));
     let mut check = Command::new("shellcheck");
-    host::status(check.arg("--external-sources").args(scripts))?;
-    Ok(Outcome::Passed)
+    host::run_command(check.arg("--external-sources").args(scripts))?;
+    Ok(CheckOutcome::Passed)
 }
 
-/// With each kind of cluster; what Vagrant keeps is kept below target/.
-fn vagrant() -> Result<Outcome> {
+/// Validates the Vagrantfile for each `CLUSTER` value. Vagrant's state is stored under target/.
+fn check_vagrantfile() -> Result<CheckOutcome> {
     let validate = |cluster: &str| {
-        let dir = host::target().join("xtask/vagrant");
+        let dir = host::target_dir().join("xtask/vagrant");
         let mut vagrant = Command::new("vagrant");
         vagrant
             .args(["validate", "--ignore-provider"])
-            .current_dir(host::root().join("vagrant"))
+            .current_dir(host::workspace_root().join("vagrant"))
             .env("CLUSTER", cluster)
             .env("VAGRANT_HOME", dir.join("home"))
             .env("VAGRANT_DOTFILE_PATH", dir.join("machines"))
@@ -38,35 +39,37 @@ fn vagrant() -> Result<Outcome> {
         vagrant
     };
     for cluster in ["none", "k3s", "kubeadm"] {
-        host::status(&mut validate(cluster))?;
+        host::run_command(&mut validate(cluster))?;
     }
-    // Nor is it a Vagrantfile that takes anything.
+    // The Vagrantfile must also reject an unknown cluster type.
     let output = validate("no-such").output();
     if output.context("cannot run vagrant")?.status.success() {
-        bail!("CLUSTER=no-such is taken for valid");
+        bail!("the Vagrantfile accepts the invalid value CLUSTER=no-such");
     }
-    Ok(Outcome::Passed)
+    Ok(CheckOutcome::Passed)
 }
 
-/// Where the host has systemd's own tool; the guests load the file anyway.
-fn service() -> Result<Outcome> {
-    let Some(analyze) = host::find("systemd-analyze") else {
-        let reason = "no systemd-analyze here: the machines tell";
-        return Ok(Outcome::Skipped(reason.into()));
+/// Verifies the systemd unit with `systemd-analyze`. Skips the check if that tool is missing, since
+/// the guests load the unit anyway.
+fn check_systemd_unit() -> Result<CheckOutcome> {
+    let Some(analyze) = host::find_executable("systemd-analyze") else {
+        let reason = "systemd-analyze is not installed; the guests still load the unit";
+        return Ok(CheckOutcome::Skipped(reason.into()));
     };
-    let unit = files::read(&host::root().join("crates/naru/debian/naru.service"))?;
-    // The program that it names need not be installed here.
+    let unit = files::read(&host::workspace_root().join("crates/naru/debian/naru.service"))?;
+    // `systemd-analyze` requires the executable to exist, and `naru` may not be installed on the
+    // host.
     let unit = unit.replace("/usr/bin/naru", "/bin/true");
-    let here = host::target().join("xtask/unit/naru.service");
-    files::write(&here, unit)?;
+    let unit_path = host::target_dir().join("xtask/unit/naru.service");
+    files::write(&unit_path, unit)?;
     let mut verify = Command::new(analyze);
-    let output = verify.args(["verify", "--man=no"]).arg(&here).output();
+    let output = verify.args(["verify", "--man=no"]).arg(&unit_path).output();
     let output = output.context("cannot run systemd-analyze")?;
     let text = String::from_utf8_lossy(&output.stderr);
-    // It also speaks of other units, which are the host's affair.
-    let ours: Vec<_> = text.lines().filter(|it| it.contains("naru")).collect();
-    if !ours.is_empty() {
-        bail!("{}", ours.join("\n"));
+    // Ignores messages about the host's other units.
+    let problems: Vec<_> = text.lines().filter(|line| line.contains("naru")).collect();
+    if !problems.is_empty() {
+        bail!("{}", problems.join("\n"));
     }
-    Ok(Outcome::Passed)
+    Ok(CheckOutcome::Passed)
 }

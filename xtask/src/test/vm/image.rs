@@ -1,4 +1,4 @@
-//! The disk of the testbed's machines: Debian 12 with systemd, built once and cached.
+//! Builds and caches the disk image of the testbed's machines: Debian 12 with systemd.
 
 use std::{
     hash::{DefaultHasher, Hash, Hasher},
@@ -8,55 +8,60 @@ use std::{
 
 use anyhow::{Context, Result};
 
-use crate::{files, host, setup::show};
+use crate::{files, host, setup::run_with_progress};
 
-/// What a box of Vagrant's has, as far as the testbed's scripts need it: they install
-/// nothing where this is there, and the machines have no way out. The second line is
-/// for the cases with IPIP and IPVS.
+/// The packages to preinstall. The first line is the part of a Vagrant box that the provisioning
+/// scripts need; the guests have no internet access to install it. The second line is for the IPIP
+/// and IPVS tests.
 const PACKAGES: &str = "systemd,systemd-sysv,udev,kmod,iproute2,procps,python3,curl,\
                         busybox,iptables,iputils-arping,ipvsadm";
-/// What mmdebstrap is told. It runs as root where this is root, else in a user namespace.
-const RECIPE: [&str; 6] = [
+/// The options for mmdebstrap, which uses a user namespace unless it runs as root.
+const MMDEBSTRAP_OPTIONS: [&str; 6] = [
     "--variant=apt",
     "--format=ext2",
     "--aptopt=APT::Install-Recommends \"false\"",
     "--dpkgopt=path-exclude=/usr/share/man/*",
     "--dpkgopt=path-exclude=/usr/share/locale/*",
-    // Each machine gets its own.
+    // Each machine gets its own resolv.conf and hostname.
     "--customize-hook=rm -f \"$1/etc/resolv.conf\" \"$1/etc/hostname\"",
 ];
 const SUITE: &str = "bookworm";
-/// Room on the disk; what is not used takes none on the host.
-const SIZE: &str = "1500M";
+/// The size of the disk. The image is sparse, so unused space takes no room on the host.
+const DISK_SIZE: &str = "1500M";
 
-/// The disk, from the cache where it was built by this recipe.
-pub(super) fn image(cache: &Path) -> Result<PathBuf> {
+/// Returns the path of the disk image. Builds the image unless the cache has one that was built
+/// with the current settings.
+pub(super) fn ensure_disk_image(cache: &Path) -> Result<PathBuf> {
     let dir = cache.join("machines");
-    let path = dir.join(name());
+    let path = dir.join(image_file_name());
     if path.is_file() {
         return Ok(path);
     }
-    // Those of older recipes go.
-    files::remove(&dir)?;
-    files::make(&dir)?;
-    let part = dir.join("part.ext2");
+    // Removes images that were built with older settings.
+    files::remove_dir_all(&dir)?;
+    files::create_dir_all(&dir)?;
+    let partial_image = dir.join("part.ext2");
     let mut build = Command::new("timeout");
     build
         .args(["1200", "mmdebstrap"])
         .arg(format!("--include={PACKAGES}"))
-        .args(RECIPE)
+        .args(MMDEBSTRAP_OPTIONS)
         .arg(SUITE);
-    show("disk of Debian 12", build.arg(&part))?;
-    let resize = host::find("resize2fs").context("no resize2fs; `apt-get install e2fsprogs`")?;
-    show("its size", Command::new(resize).arg(&part).arg(SIZE))?;
-    files::rename(&part, &path)?;
+    run_with_progress("Debian 12 disk", build.arg(&partial_image))?;
+    let resize =
+        host::find_executable("resize2fs").context("no resize2fs; `apt-get install e2fsprogs`")?;
+    run_with_progress(
+        "resizing the disk",
+        Command::new(resize).arg(&partial_image).arg(DISK_SIZE),
+    )?;
+    files::rename(&partial_image, &path)?;
     Ok(path)
 }
 
-/// Another recipe has another name. The hash need not be the same everywhere: elsewhere
-/// there is another cache.
-fn name() -> String {
+/// Returns a file name that contains a hash of the build settings. The hash need not be stable
+/// across machines, because each has its own cache.
+fn image_file_name() -> String {
     let mut hasher = DefaultHasher::new();
-    (PACKAGES, RECIPE, SUITE, SIZE).hash(&mut hasher);
+    (PACKAGES, MMDEBSTRAP_OPTIONS, SUITE, DISK_SIZE).hash(&mut hasher);
     format!("{SUITE}-{:016x}.ext2", hasher.finish())
 }

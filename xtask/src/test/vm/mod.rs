@@ -1,8 +1,9 @@
-//! The tier `vm`: the testbed of vagrant/ as virtual machines under software emulation.
-//! Three nodes and a client boot Debian 12, are provisioned by the scripts that Vagrant
-//! runs, and install the package; `tests/tests/vm` is what then happens on their LAN.
+//! The `vm` tier: runs the testbed of vagrant/ in software-emulated virtual machines. Three nodes
+//! and a client boot Debian 12, run Vagrant's provisioning scripts, and install the package.
+//! `tests/tests/vm` contains the tests that then run on their LAN.
 //!
-//! It needs no rights on the host and no network: disk and kernel are downloaded once.
+//! The tier needs no root privileges on the host, and no network once the disk image and the kernel
+//! are cached.
 
 mod checks;
 mod image;
@@ -12,20 +13,20 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 
 use super::{
-    cargo_test::Run,
+    cargo_test::CargoTest,
     debian::{
-        initramfs::Ramdisk,
-        kernel_cache::{Kernel, Store},
+        initramfs::Initramfs,
+        kernel_cache::{Kernel, KernelCache},
         series,
     },
     lint,
-    results::Tally,
+    results::TestResults,
     tier::Tier,
 };
 use crate::{arch::Arch, files, host, package};
 
-/// What it takes to mount the disk and the shared directories, to be commanded, and to
-/// have network cards: in the machines nobody else looks for drivers.
+/// The kernel modules for the disk, the shared directories, the command channel and the NICs. The
+/// initramfs must load them, because nothing else in the guests loads drivers.
 const MODULES: [&str; 7] = [
     "virtio_pci",
     "virtio_net",
@@ -36,59 +37,60 @@ const MODULES: [&str; 7] = [
     "virtio_console",
 ];
 
-/// Runs the tier. `tail` goes to the test program.
-pub(super) fn run(tail: &[String]) -> Result<Tally> {
-    let checks = lint::pieces(checks::PIECES);
-    let store = Store::open()?;
-    let kernel = store.kernel(series::BOOKWORM)?;
-    let image = image::image(&host::cache()?)?;
-    let package = package::pack(Arch::Amd64)?;
-    let dir = host::target().join("xtask/vm");
-    let shared = share(&dir, &package)?;
-    let ramdisk = ramdisk(&dir, &kernel)?;
+/// Runs the `vm` tier. `test_args` is passed to the test binary.
+pub(super) fn run_tier(test_args: &[String]) -> Result<TestResults> {
+    let checks = lint::run_checks(checks::CHECKS);
+    let cache = KernelCache::open()?;
+    let kernel = cache.ensure_kernel(series::BOOKWORM)?;
+    let image = image::ensure_disk_image(&host::cache_dir()?)?;
+    let package = package::build_package(Arch::Amd64)?;
+    let dir = host::target_dir().join("xtask/vm");
+    let shared = create_shared_dir(&dir, &package)?;
+    let initramfs = build_initramfs(&dir, &kernel)?;
 
-    let mut test = Run::of(Tier::Vm)?;
-    test.env("NARU_VM_KERNEL", kernel.image())
-        .env("NARU_VM_MODULES", kernel.modules())
-        .env("NARU_VM_RAMDISK", ramdisk)
-        .env("NARU_VM_DISK", image)
-        .env("NARU_VM_SHARED", shared)
-        .env("NARU_VM_LOGS", dir);
-    let mut tally = test.execute(tail)?;
-    tally.count += checks;
-    Ok(tally)
+    let mut test = CargoTest::for_tier(Tier::Vm)?;
+    test.set_env("NARU_VM_KERNEL", kernel.image_path())
+        .set_env("NARU_VM_MODULES", kernel.modules_dir())
+        .set_env("NARU_VM_RAMDISK", initramfs)
+        .set_env("NARU_VM_DISK", image)
+        .set_env("NARU_VM_SHARED", shared)
+        .set_env("NARU_VM_LOGS", dir);
+    let mut results = test.run_tests(test_args)?;
+    results.counts += checks;
+    Ok(results)
 }
 
-/// What the machines get to see below /vagrant, as the Vagrantfile puts it together.
-fn share(dir: &Path, package: &Path) -> Result<PathBuf> {
+/// Assembles the directory that the guests see as /vagrant, with the same layout as in the
+/// Vagrantfile, and returns its path.
+fn create_shared_dir(dir: &Path, package: &Path) -> Result<PathBuf> {
     let shared = dir.join("shared");
-    files::remove(&shared)?;
-    let vagrant = host::root().join("vagrant");
-    for part in ["provision", "manifests"] {
-        for file in files::list(&vagrant.join(part))? {
-            files::copy(&file, &shared.join(part).join(files::name(&file)))?;
+    files::remove_dir_all(&shared)?;
+    let vagrant = host::workspace_root().join("vagrant");
+    for subdir in ["provision", "manifests"] {
+        for file in files::list_dir(&vagrant.join(subdir))? {
+            files::copy(&file, &shared.join(subdir).join(files::file_name(&file)))?;
         }
     }
     let topology = "topology.json";
     files::copy(&vagrant.join(topology), &shared.join(topology))?;
     files::copy(package, &shared.join("naru.deb"))?;
-    // No secret: nobody but these machines ever sees it.
+    // A fixed gossip key is safe here, because only these test machines use it.
     let key = format!("{}\n", "6e617275".repeat(8));
     files::write(&shared.join("gossip.key"), key)?;
     Ok(shared)
 }
 
-fn ramdisk(dir: &Path, kernel: &Kernel) -> Result<PathBuf> {
+fn build_initramfs(dir: &Path, kernel: &Kernel) -> Result<PathBuf> {
     let path = dir.join("ramdisk.cpio");
-    let ramdisk = Ramdisk {
-        copies: &[],
-        init: include_str!("init.sh"),
+    let initramfs = Initramfs {
+        host_files: &[],
+        init_script: include_str!("init.sh"),
         modules: &MODULES,
-        files: &[
+        text_files: &[
             ("channel.sh", include_str!("channel.sh")),
             ("channel.service", include_str!("channel.service")),
         ],
     };
-    ramdisk.write(&path, kernel)?;
+    initramfs.write_archive(&path, kernel)?;
     Ok(path)
 }

@@ -1,18 +1,18 @@
-//! The frames here are written by hand: from RFC 826 ("Packet format") and RFC 5227, and from
-//! RFC 4861, sections 4.3, 4.4 and 4.6.1.
+//! Tests for building and parsing ARP and NDP frames. The frames are written by hand from RFC 826
+//! ("Packet format"), RFC 5227, and RFC 4861, sections 4.3, 4.4 and 4.6.1.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use proptest::prelude::*;
 
-use super::{Protocol::*, *};
+use super::{NeighbourProtocol::*, *};
 
-const OURS: Mac = Mac([0x02, 0, 0, 0, 0, 0x0a]);
-const PEER: Mac = Mac([0x02, 0, 0, 0, 0, 0x0b]);
+const LOCAL_MAC: Mac = Mac([0x02, 0, 0, 0, 0, 0x0a]);
+const PEER_MAC: Mac = Mac([0x02, 0, 0, 0, 0, 0x0b]);
 const VIP: Ipv4Addr = Ipv4Addr::new(192, 168, 56, 11);
 const VIP6: Ipv6Addr = Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, 0x11);
 
-/// "fd00::11 is at 02:00:00:00:00:0a", to all nodes.
+/// A neighbour advertisement to all nodes: "fd00::11 is at 02:00:00:00:00:0a".
 #[rustfmt::skip]
 const ADVERTISEMENT: [u8; 86] = [
     0x33, 0x33, 0x00, 0x00, 0x00, 0x01,     // to all nodes
@@ -28,19 +28,21 @@ const ADVERTISEMENT: [u8; 86] = [
     2, 1, 0x02, 0x00, 0x00, 0x00, 0x00, 0x0a,
 ];
 
-/// ARP to all stations from ours, which has the VIP: a request is 1, a reply 2.
-fn arp(operation: u8, target: Mac, target_addr: Ipv4Addr) -> Vec<u8> {
-    // ARP, hardware: Ethernet, protocol: IPv4, lengths of their addresses.
+/// Builds a broadcast ARP frame from `LOCAL_MAC` and `VIP`. `operation` is 1 for a request and 2
+/// for a reply.
+fn arp_frame(operation: u8, target: Mac, target_addr: Ipv4Addr) -> Vec<u8> {
+    // EtherType ARP, hardware type Ethernet, protocol type IPv4, address lengths, operation.
     let fixed = [0x08, 0x06, 0x00, 0x01, 0x08, 0x00, 6, 4, 0x00, operation];
-    let sender = [&OURS.0[..], &VIP.octets()].concat();
+    let sender = [&LOCAL_MAC.0[..], &VIP.octets()].concat();
     let target = [&target.0[..], &target_addr.octets()].concat();
-    [&[0xff; 6][..], &OURS.0, &fixed, &sender, &target].concat()
+    [&[0xff; 6][..], &LOCAL_MAC.0, &fixed, &sender, &target].concat()
 }
 
-/// A frame of ours that says whose the VIP is, with some bytes replaced.
-fn frame(protocol: Protocol, changes: &[(usize, &[u8])]) -> Vec<u8> {
+/// Builds a frame in which `LOCAL_MAC` claims the VIP, and overwrites the bytes at the given
+/// offsets.
+fn patched_frame(protocol: NeighbourProtocol, changes: &[(usize, &[u8])]) -> Vec<u8> {
     let mut frame = match protocol {
-        Arp => arp(1, Mac::ZERO, Ipv4Addr::new(192, 168, 56, 100)),
+        Arp => arp_frame(1, Mac::ZERO, Ipv4Addr::new(192, 168, 56, 100)),
         Ndp => ADVERTISEMENT.to_vec(),
     };
     for (offset, bytes) in changes {
@@ -49,17 +51,21 @@ fn frame(protocol: Protocol, changes: &[(usize, &[u8])]) -> Vec<u8> {
     frame
 }
 
-type Case = (&'static str, Protocol, &'static [(usize, &'static [u8])]);
+type Case = (
+    &'static str,
+    NeighbourProtocol,
+    &'static [(usize, &'static [u8])],
+);
 
 #[test]
-fn who_speaks_from_an_address_says_that_it_is_his() {
+fn sender_is_parsed_from_requests_replies_solicitations_and_advertisements() {
     let cases: [Case; 7] = [
         ("a request", Arp, &[]),
-        ("a neighbour refreshes its entry", Arp, &[(0, &PEER.0)]),
+        ("a neighbour refreshes its entry", Arp, &[(0, &PEER_MAC.0)]),
         ("a reply", Arp, &[(21, &[2])]),
         ("an advertisement", Ndp, &[]),
-        ("by unicast", Ndp, &[(0, &PEER.0)]),
-        // From its source, whatever it asks for.
+        ("by unicast", Ndp, &[(0, &PEER_MAC.0)]),
+        // A solicitation claims its source address, whatever its target is.
         (
             "a solicitation",
             Ndp,
@@ -67,20 +73,28 @@ fn who_speaks_from_an_address_says_that_it_is_his() {
         ),
         ("without the option, by its sender", Ndp, &[(78, &[9])]),
     ];
-    for (what, protocol, changes) in cases {
+    for (description, protocol, changes) in cases {
         let vip = match protocol {
             Arp => VIP.into(),
             Ndp => VIP6.into(),
         };
-        let mut frame = frame(protocol, changes);
-        assert_eq!(protocol.hear(PEER, &frame), Some((OURS, vip)), "{what}");
+        let mut frame = patched_frame(protocol, changes);
+        assert_eq!(
+            protocol.parse_sender(PEER_MAC, &frame),
+            Some((LOCAL_MAC, vip)),
+            "{description}"
+        );
         frame.resize(100, 0x5a);
-        assert_eq!(protocol.hear(PEER, &frame), Some((OURS, vip)), "padded");
+        assert_eq!(
+            protocol.parse_sender(PEER_MAC, &frame),
+            Some((LOCAL_MAC, vip)),
+            "padded"
+        );
     }
 }
 
 #[test]
-fn what_is_not_for_us_or_says_of_no_address_whose_it_is_is_not_heard() {
+fn malformed_frames_probes_and_frames_for_other_hosts_are_ignored() {
     let cases: [Case; 21] = [
         ("to another station", Arp, &[(0, &[0x02, 0, 0, 0, 0, 0x0c])]),
         ("to a group", Arp, &[(0, &[0x01, 0, 0x5e, 0, 0, 1])]),
@@ -108,15 +122,19 @@ fn what_is_not_for_us_or_says_of_no_address_whose_it_is_is_not_heard() {
             &[(54, &[135]), (22, &[0; 16])],
         ),
     ];
-    for (what, protocol, changes) in cases {
-        let frame = frame(protocol, changes);
-        assert_eq!(protocol.hear(PEER, &frame), None, "{what}");
+    for (description, protocol, changes) in cases {
+        let frame = patched_frame(protocol, changes);
+        assert_eq!(
+            protocol.parse_sender(PEER_MAC, &frame),
+            None,
+            "{description}"
+        );
     }
     for protocol in [Arp, Ndp] {
-        let frame = frame(protocol, &[]);
+        let frame = patched_frame(protocol, &[]);
         for cut in 0..frame.len() {
             assert_eq!(
-                protocol.hear(PEER, &frame[..cut]),
+                protocol.parse_sender(PEER_MAC, &frame[..cut]),
                 None,
                 "cut to {cut} bytes"
             );
@@ -124,20 +142,23 @@ fn what_is_not_for_us_or_says_of_no_address_whose_it_is_is_not_heard() {
     }
 }
 
-/// RFC 5227, section 2.3, and RFC 5944, section 4.6: the same as a reply.
+/// The request follows RFC 5227, section 2.3, and the reply RFC 5944, section 4.6.
 #[test]
 fn ipv4_is_announced_as_request_and_as_reply() {
-    let announced = announcement(OURS, VIP.into());
-    assert_eq!(announced, [arp(1, Mac::ZERO, VIP), arp(2, OURS, VIP)]);
+    let announced = build_announcement(LOCAL_MAC, VIP.into());
+    assert_eq!(
+        announced,
+        [arp_frame(1, Mac::ZERO, VIP), arp_frame(2, LOCAL_MAC, VIP)]
+    );
 }
 
 #[test]
 fn ipv6_is_announced_to_all_nodes() {
-    let frames = announcement(OURS, VIP6.into());
+    let frames = build_announcement(LOCAL_MAC, VIP6.into());
     assert_eq!(frames.len(), 1);
     assert_eq!(frames[0][..56], ADVERTISEMENT[..56]);
     assert_eq!(frames[0][58..], ADVERTISEMENT[58..]);
-    // RFC 4443, section 2.3, word by word.
+    // Verify the checksum word by word (RFC 4443, section 2.3).
     let [pseudo, message] = [&frames[0][22..54], &frames[0][54..]];
     let words = pseudo.chunks(2).chain(message.chunks(2));
     let mut sum: u32 = words.map(|w| u32::from(w[0]) << 8 | u32::from(w[1])).sum();
@@ -147,46 +168,47 @@ fn ipv6_is_announced_to_all_nodes() {
 }
 
 #[test]
-fn the_group_has_the_last_three_bytes() {
+fn solicited_node_group_ends_with_the_last_three_address_bytes() {
     let vip = "2001:db8::1:2:a1b2:c3d4".parse().unwrap();
     let group: Ipv6Addr = "ff02::1:ffb2:c3d4".parse().unwrap();
-    assert_eq!(ndp::group(vip), group);
+    assert_eq!(ndp::solicited_node_group(vip), group);
 }
 
 #[test]
-fn each_protocol_needs_its_kind_of_frames_and_address_resolution() {
+fn arp_needs_broadcast_ndp_needs_multicast_and_noarp_disables_both() {
     for protocol in [Arp, Ndp] {
         let mut link = Link::default();
         let missing = match protocol {
             Arp => SkipReason::NoBroadcast,
             Ndp => SkipReason::NoMulticast,
         };
-        assert_eq!(protocol.refuses(&link), Some(missing));
+        assert_eq!(protocol.unsupported_reason(&link), Some(missing));
         (link.broadcast, link.multicast) = (protocol == Arp, protocol == Ndp);
-        assert_eq!(protocol.refuses(&link), None);
+        assert_eq!(protocol.unsupported_reason(&link), None);
         link.noarp = true;
-        assert_eq!(protocol.refuses(&link), Some(SkipReason::NoArp));
+        assert_eq!(protocol.unsupported_reason(&link), Some(SkipReason::NoArp));
     }
 }
 
 proptest! {
-    /// Bytes changed anywhere: what is still heard is what the frame says, of a real station.
+    /// A corrupted frame that still parses must yield a valid sender, taken from the frame's own
+    /// bytes.
     #[test]
-    fn any_bytes_are_read_without_panic_and_what_is_heard_stands_in_them(
+    fn corrupted_frames_never_panic_and_yield_only_valid_senders(
         changes in proptest::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..6),
         bytes in proptest::collection::vec(any::<u8>(), 0..200),
     ) {
         for protocol in [Arp, Ndp] {
-            protocol.hear(PEER, &bytes);
-            let mut frame = frame(protocol, &[]);
-            for (at, byte) in &changes {
-                let at = at.index(frame.len());
-                frame[at] = *byte;
+            protocol.parse_sender(PEER_MAC, &bytes);
+            let mut frame = patched_frame(protocol, &[]);
+            for (offset, byte) in &changes {
+                let offset = offset.index(frame.len());
+                frame[offset] = *byte;
             }
-            let Some((sender, ip)) = protocol.hear(PEER, &frame) else {
+            let Some((sender, ip)) = protocol.parse_sender(PEER_MAC, &frame) else {
                 continue;
             };
-            prop_assert!(sender.is_station() && !ip.is_unspecified());
+            prop_assert!(sender.is_unicast() && !ip.is_unspecified());
             if let IpAddr::V4(ip) = ip {
                 prop_assert_eq!(&sender.0[..], &frame[22..28]);
                 prop_assert_eq!(&ip.octets()[..], &frame[28..32]);

@@ -1,120 +1,137 @@
-//! The entries of map `BACKENDS`, as they are looked for.
+//! The entries of the `BACKENDS` map, indexed for the compiler's lookups.
 
 use imbl::{OrdMap, OrdSet};
 use lb_common::{Backend, Frontend, config::MAX_BACKENDS};
 
-use super::{place, spread};
+use super::{dense_insertion_order, endpoint_key};
 
-/// The lowest index of a backend: 0 is none.
+/// The lowest valid backend index. Index 0 means "no backend".
 const FIRST_INDEX: u32 = 1;
 
-/// Entries of map `BACKENDS`, by index and by where they are.
+/// The entries of the `BACKENDS` map, searchable by backend index and by endpoint address.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Backends {
-    /// By [`lb_common::BackendId::index`].
-    all: OrdMap<u32, Backend>,
-    /// The lowest index of each place where one is.
-    places: OrdMap<Frontend, u32>,
-    /// The others of such a place, which have been reached in another way; hardly ever any.
-    further: OrdSet<(Frontend, u32)>,
-    /// The indices of those that are dead.
-    dead: OrdSet<u32>,
-    /// How many indices from the lowest on have an entry without a gap.
-    known: u32,
+pub struct BackendTable {
+    /// All entries, keyed by [`lb_common::BackendId::index`].
+    by_index: OrdMap<u32, Backend>,
+    /// The lowest backend index for each endpoint (address, port and protocol).
+    first_by_endpoint: OrdMap<Frontend, u32>,
+    /// The remaining backend indices of endpoints that have been reached by several forwarding
+    /// paths. Usually empty.
+    additional_by_endpoint: OrdSet<(Frontend, u32)>,
+    /// The indices of the dead backends.
+    dead_indices: OrdSet<u32>,
+    /// The number of consecutive indices, starting at the lowest, that have an entry.
+    contiguous_len: u32,
 }
 
-impl Backends {
-    /// The one of this index.
+impl BackendTable {
+    /// Returns the backend at `index`.
     pub fn get(&self, index: u32) -> Option<&Backend> {
-        self.all.get(&index)
+        self.by_index.get(&index)
     }
 
-    /// All, in the order of their indices.
+    /// Iterates over all backends in index order.
     pub fn iter(&self) -> impl Iterator<Item = &Backend> {
-        self.all.values()
+        self.by_index.values()
     }
 
-    /// Those of this address, port and protocol, in the order of their indices.
-    pub fn at(&self, place: Frontend) -> impl Iterator<Item = &Backend> {
-        let first = self.places.get(&place).copied();
-        let further = first
-            .and_then(|_| self.further(place))
+    /// Returns the backends with this address, port and protocol, in index order.
+    pub fn for_endpoint(&self, endpoint: Frontend) -> impl Iterator<Item = &Backend> {
+        let first = self.first_by_endpoint.get(&endpoint).copied();
+        let additional = first
+            .and_then(|_| self.additional_indices(endpoint))
             .into_iter()
             .flatten();
-        let there = first.into_iter().chain(further);
-        there.filter_map(|index| self.get(index))
+        let indices = first.into_iter().chain(additional);
+        indices.filter_map(|index| self.get(index))
     }
 
-    /// All, by index.
+    /// Returns all backends, keyed by index.
     pub fn by_index(&self) -> &OrdMap<u32, Backend> {
-        &self.all
+        &self.by_index
     }
 
-    /// The indices of those that are dead, in ascending order.
-    pub fn dead(&self) -> impl Iterator<Item = u32> {
-        self.dead.iter().copied()
+    /// Returns the indices of the dead backends, in ascending order.
+    pub fn dead_indices(&self) -> impl Iterator<Item = u32> {
+        self.dead_indices.iter().copied()
     }
 
-    /// The indices that never were a backend's, in ascending order.
-    pub fn unknown(&self) -> impl Iterator<Item = u32> {
-        let indices = FIRST_INDEX + self.known..MAX_BACKENDS as u32;
-        indices.filter(|index| !self.all.contains_key(index))
+    /// Returns the indices that no backend has ever had, in ascending order.
+    pub fn never_used_indices(&self) -> impl Iterator<Item = u32> {
+        let indices = FIRST_INDEX + self.contiguous_len..MAX_BACKENDS as u32;
+        indices.filter(|index| !self.by_index.contains_key(index))
     }
 
-    /// Puts one in the place of whichever had its index.
+    /// Inserts a backend, replacing any backend with the same index.
     pub fn insert(&mut self, backend: Backend) {
         let index = backend.id.index();
-        let before = self.all.insert(index, backend);
-        if let Some(before) = before.filter(|it| place(it) != place(&backend)) {
-            self.leave(place(&before), index);
+        let replaced = self.by_index.insert(index, backend);
+        if let Some(replaced) =
+            replaced.filter(|old_backend| endpoint_key(old_backend) != endpoint_key(&backend))
+        {
+            self.remove_from_endpoint_index(endpoint_key(&replaced), index);
         }
-        self.occupy(place(&backend), index);
-        if backend.alive == 0 {
-            self.dead.insert(index);
-        } else if before.is_some_and(|before| before.alive == 0) {
-            self.dead.remove(&index);
+        self.add_to_endpoint_index(endpoint_key(&backend), index);
+        if backend.liveness == 0 {
+            self.dead_indices.insert(index);
+        } else if replaced.is_some_and(|replaced| replaced.liveness == 0) {
+            self.dead_indices.remove(&index);
         }
-        if before.is_none() {
-            while self.all.contains_key(&(FIRST_INDEX + self.known)) {
-                self.known += 1;
+        if replaced.is_none() {
+            while self
+                .by_index
+                .contains_key(&(FIRST_INDEX + self.contiguous_len))
+            {
+                self.contiguous_len += 1;
             }
         }
     }
 
-    fn occupy(&mut self, place: Frontend, index: u32) {
-        let first = self.places.get(&place).copied().unwrap_or(index);
-        self.places.insert(place, first.min(index));
+    fn add_to_endpoint_index(&mut self, endpoint: Frontend, index: u32) {
+        let first = self
+            .first_by_endpoint
+            .get(&endpoint)
+            .copied()
+            .unwrap_or(index);
+        self.first_by_endpoint.insert(endpoint, first.min(index));
         if first != index {
-            self.further.insert((place, first.max(index)));
+            self.additional_by_endpoint
+                .insert((endpoint, first.max(index)));
         }
     }
 
-    fn leave(&mut self, place: Frontend, index: u32) {
-        if self.places.get(&place) != Some(&index) {
-            self.further.remove(&(place, index));
+    fn remove_from_endpoint_index(&mut self, endpoint: Frontend, index: u32) {
+        if self.first_by_endpoint.get(&endpoint) != Some(&index) {
+            self.additional_by_endpoint.remove(&(endpoint, index));
             return;
         }
-        match self.further(place).and_then(|mut it| it.next()) {
+        match self
+            .additional_indices(endpoint)
+            .and_then(|mut indices| indices.next())
+        {
             Some(next) => {
-                self.further.remove(&(place, next));
-                self.places.insert(place, next);
+                self.additional_by_endpoint.remove(&(endpoint, next));
+                self.first_by_endpoint.insert(endpoint, next);
             }
-            None => drop(self.places.remove(&place)),
+            None => drop(self.first_by_endpoint.remove(&endpoint)),
         }
     }
 
-    fn further(&self, place: Frontend) -> Option<impl Iterator<Item = u32>> {
-        let there = || self.further.range((place, 0)..=(place, u32::MAX));
-        (!self.further.is_empty()).then(|| there().map(|(_, index)| *index))
+    fn additional_indices(&self, endpoint: Frontend) -> Option<impl Iterator<Item = u32>> {
+        let entries = || {
+            self.additional_by_endpoint
+                .range((endpoint, 0)..=(endpoint, u32::MAX))
+        };
+        (!self.additional_by_endpoint.is_empty()).then(|| entries().map(|(_, index)| *index))
     }
 }
 
-/// Of backends in the order of their indices, no two of which have the same.
-impl FromIterator<Backend> for Backends {
+/// Collects backends, which must have distinct indices and be sorted by index.
+impl FromIterator<Backend> for BackendTable {
     fn from_iter<I: IntoIterator<Item = Backend>>(backends: I) -> Self {
-        let mut all = Self::default();
-        spread(backends).for_each(|it| all.insert(it));
-        all
+        let mut table = Self::default();
+        dense_insertion_order(backends).for_each(|backend| table.insert(backend));
+        table
     }
 }
 
@@ -125,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn backends_are_found_where_they_are_now() {
+    fn lookup_by_endpoint_reflects_replaced_backends() {
         let backend = |index, last, mode| {
             let (id, addr) = (
                 BackendId::new(index, 0),
@@ -133,47 +150,50 @@ mod tests {
             );
             Backend::new(id, addr, Port::new(80), 6, mode)
         };
-        let found = |all: &Backends, last| -> Vec<u32> {
-            let there = all.at(place(&backend(0, last, Mode::Nat)));
-            there.map(|it| it.id.index()).collect()
+        let found = |table: &BackendTable, last| -> Vec<u32> {
+            let backends = table.for_endpoint(endpoint_key(&backend(0, last, Mode::Nat)));
+            backends.map(|backend| backend.id.index()).collect()
         };
-        let mut all: Backends = [
+        let mut table: BackendTable = [
             backend(7, 1, Mode::Nat),
             backend(3, 1, Mode::Local),
             backend(5, 2, Mode::Nat),
         ]
         .into_iter()
         .collect();
-        assert_eq!((found(&all, 1), found(&all, 2)), (vec![3, 7], vec![5]));
-        all.insert(backend(3, 2, Mode::Nat));
-        assert_eq!((found(&all, 1), found(&all, 2)), (vec![7], vec![3, 5]));
-        all.insert(backend(3, 2, Mode::Local));
-        assert_eq!(found(&all, 2), [3, 5], "once");
-        assert!(found(&all, 3).is_empty());
+        assert_eq!((found(&table, 1), found(&table, 2)), (vec![3, 7], vec![5]));
+        table.insert(backend(3, 2, Mode::Nat));
+        assert_eq!((found(&table, 1), found(&table, 2)), (vec![7], vec![3, 5]));
+        table.insert(backend(3, 2, Mode::Local));
+        assert_eq!(found(&table, 2), [3, 5], "no index is listed twice");
+        assert!(found(&table, 3).is_empty());
     }
 
     #[test]
-    fn indices_that_nobody_had_are_told_from_those_of_dead_ones() {
+    fn dead_and_never_used_indices_are_listed_separately() {
         let addr = Addr::from(std::net::Ipv4Addr::LOCALHOST);
         let backend = |index, alive| {
             let id = BackendId::new(index, 0);
             let mut backend = Backend::new(id, addr, Port::new(80), 6, Mode::Nat);
-            backend.alive = alive;
+            backend.liveness = alive;
             backend
         };
-        let mut all = Backends::default();
-        let free = |all: &Backends| -> (Vec<u32>, Vec<u32>) {
-            (all.dead().collect(), all.unknown().take(3).collect())
+        let mut table = BackendTable::default();
+        let free = |table: &BackendTable| -> (Vec<u32>, Vec<u32>) {
+            (
+                table.dead_indices().collect(),
+                table.never_used_indices().take(3).collect(),
+            )
         };
-        assert_eq!(free(&all), (vec![], vec![1, 2, 3]));
+        assert_eq!(free(&table), (vec![], vec![1, 2, 3]));
         for index in [1, 4, 2] {
-            all.insert(backend(index, Backend::ALIVE));
+            table.insert(backend(index, Backend::ALIVE));
         }
-        assert_eq!(free(&all), (vec![], vec![3, 5, 6]));
-        all.insert(backend(3, 0));
-        assert_eq!(free(&all), (vec![3], vec![5, 6, 7]));
-        all.insert(backend(1, 0));
-        all.insert(backend(3, Backend::FAILED));
-        assert_eq!(free(&all), (vec![1], vec![5, 6, 7]));
+        assert_eq!(free(&table), (vec![], vec![3, 5, 6]));
+        table.insert(backend(3, 0));
+        assert_eq!(free(&table), (vec![3], vec![5, 6, 7]));
+        table.insert(backend(1, 0));
+        table.insert(backend(3, Backend::FAILED));
+        assert_eq!(free(&table), (vec![1], vec![5, 6, 7]));
     }
 }

@@ -1,41 +1,41 @@
-//! Whatever changes, compiling again comes to what compiling all of it does.
+//! Tests that an incremental compile always gives the same image as a full compile.
 
 use std::sync::Arc;
 
 use lb_common::{Algorithm, Mode, Protocol, maglev};
-use lb_model::{Condition, Endpoint, Hints, Node, NodePort, TrafficPolicy};
+use lb_model::{Endpoint, EndpointCondition, Node, NodePort, TopologyHints, TrafficPolicy};
 use proptest::prelude::*;
 
 use super::*;
 use crate::compile::{
     compile,
-    tests::{apply, named},
+    tests::{desired_from_list, simulate_apply},
     topology,
 };
 
 type Pods = BTreeMap<SocketAddr, Endpoint>;
 
-/// A pod, of which nodes have some and every service may have any. Of the nodes that it may name one
-/// is this one, and of two peers one is not met.
-fn pod() -> impl Strategy<Value = (SocketAddr, Endpoint)> {
+/// Generates a pod that any service may use. Its node is unset, this node ("here"), a DSR peer
+/// ("met"), or a node that is not a peer ("unmet").
+fn arbitrary_pod() -> impl Strategy<Value = (SocketAddr, Endpoint)> {
     let condition = prop_oneof![
-        4 => Just(Condition::Ready),
-        1 => Just(Condition::Draining),
-        1 => Just(Condition::Unhealthy),
+        4 => Just(EndpointCondition::Ready),
+        1 => Just(EndpointCondition::Draining),
+        1 => Just(EndpointCondition::Unhealthy),
     ];
     let port = prop_oneof![4 => Just(8080), 1 => Just(8081)];
     let node = prop::sample::select(vec![None, Some("here"), Some("met"), Some("unmet")]);
     let zone = prop::sample::select(vec![None, None, Some("near"), Some("far")]);
-    let of = |(ip, port, node, condition, (weight, zone)): (
+    let build_pod = |(ip, port, node, condition, (weight, zone)): (
         u8,
         u16,
         Option<&str>,
         _,
         (u32, Option<&str>),
     )| {
-        let hints = |zone: &str| Hints {
+        let hints = |zone: &str| TopologyHints {
             zones: [zone.to_owned()].into(),
-            ..Hints::default()
+            ..TopologyHints::default()
         };
         let endpoint = Endpoint {
             weight,
@@ -46,44 +46,44 @@ fn pod() -> impl Strategy<Value = (SocketAddr, Endpoint)> {
         };
         (SocketAddr::from(([10, 0, 0, ip], port)), endpoint)
     };
-    let more = (0_u32..3, zone);
-    (0_u8..8, port, node, condition, more).prop_map(of)
+    let weight_and_zone = (0_u32..3, zone);
+    (0_u8..8, port, node, condition, weight_and_zone).prop_map(build_pod)
 }
 
-fn pods() -> impl Strategy<Value = Pods> {
-    prop::collection::vec(pod(), 0..6).prop_map(|pods| pods.into_iter().collect())
+fn arbitrary_pods() -> impl Strategy<Value = Pods> {
+    prop::collection::vec(arbitrary_pod(), 0..6).prop_map(|pods| pods.into_iter().collect())
 }
 
-/// What becomes of a service's pods.
+/// A change to the pods of one service.
 #[derive(Clone, Debug)]
-enum Fate {
+enum PodChange {
     Replaced(Pods),
-    /// One comes in the place of that of this number, or beside them.
-    Joined(usize, (SocketAddr, Endpoint)),
-    Left(usize),
+    /// A pod replaces the pod at this position, or is added if there is no such position.
+    AddedOrSwapped(usize, (SocketAddr, Endpoint)),
+    Removed(usize),
 }
 
-fn fate() -> impl Strategy<Value = Fate> {
+fn arbitrary_pod_change() -> impl Strategy<Value = PodChange> {
     prop_oneof![
-        1 => pods().prop_map(Fate::Replaced),
-        2 => (0_usize..6, pod()).prop_map(|(n, pod)| Fate::Joined(n, pod)),
-        1 => (0_usize..6).prop_map(Fate::Left),
+        1 => arbitrary_pods().prop_map(PodChange::Replaced),
+        2 => (0_usize..6, arbitrary_pod()).prop_map(|(n, pod)| PodChange::AddedOrSwapped(n, pod)),
+        1 => (0_usize..6).prop_map(PodChange::Removed),
     ]
 }
 
-fn befall(pods: &mut Pods, fate: Fate) {
-    let (n, new) = match fate {
-        Fate::Replaced(others) => return *pods = others,
-        Fate::Joined(n, pod) => (n, Some(pod)),
-        Fate::Left(n) => (n, None),
+fn apply_pod_change(pods: &mut Pods, change: PodChange) {
+    let (n, new) = match change {
+        PodChange::Replaced(replacement) => return *pods = replacement,
+        PodChange::AddedOrSwapped(n, pod) => (n, Some(pod)),
+        PodChange::Removed(n) => (n, None),
     };
-    if let Some(at) = pods.keys().nth(n).copied() {
-        pods.remove(&at);
+    if let Some(addr) = pods.keys().nth(n).copied() {
+        pods.remove(&addr);
     }
     pods.extend(new);
 }
 
-fn service(n: u8) -> impl Strategy<Value = Service> {
+fn arbitrary_service(n: u8) -> impl Strategy<Value = Service> {
     use TrafficPolicy::{Cluster, Local};
     let policies = [
         (Cluster, Cluster),
@@ -97,134 +97,143 @@ fn service(n: u8) -> impl Strategy<Value = Service> {
         prop::sample::select(vec![Protocol::Tcp, Protocol::Udp]),
         prop::sample::select(policies.to_vec()),
     );
-    let of = move |(kind, ways, endpoints): ((_, _, _, (_, _)), _, _)| {
-        let (algorithm, elsewhere, protocol, policies) = kind;
+    let build_service = move |(kind, extra_frontends, endpoints): ((_, _, _, (_, _)), _, _)| {
+        let (algorithm, remote_mode, protocol, policies) = kind;
         let service = Service {
             algorithm,
-            elsewhere,
+            remote_mode,
             external_policy: policies.0,
             internal_policy: policies.1,
             endpoints,
             ..Service::default()
         };
-        reached(n, protocol, ways, service)
+        with_frontends(n, protocol, extra_frontends, service)
     };
-    (kind, any::<[bool; 2]>(), pods()).prop_map(of)
+    (kind, any::<[bool; 2]>(), arbitrary_pods()).prop_map(build_service)
 }
 
-/// A service at the addresses and ports of its number. Two share an address by other ports.
-fn reached(
+/// Gives `service` the frontends for service number `n`. Each pair of services shares an address,
+/// on different ports.
+fn with_frontends(
     n: u8,
     protocol: Protocol,
     [cluster, node_port]: [bool; 2],
     service: Service,
 ) -> Service {
-    let at = |ip: [u8; 4]| lb_model::Frontend {
+    let frontend_at = |ip: [u8; 4]| lb_model::Frontend {
         addr: SocketAddr::from((ip, 80 + u16::from(n))),
         protocol,
     };
     Service {
-        frontends: [at([192, 0, 2, n / 2])].into(),
-        cluster: (cluster.then(|| at([10, 96, 0, n]))).into_iter().collect(),
+        frontends: [frontend_at([192, 0, 2, n / 2])].into(),
+        cluster_ip_frontends: (cluster.then(|| frontend_at([10, 96, 0, n])))
+            .into_iter()
+            .collect(),
         node_port: node_port.then(|| NodePort {
             port: 30000 + u16::from(n),
             protocol,
             families: [lb_common::Family::V4].into(),
             left_to_kube_proxy: false,
         }),
-        maglev_slots: maglev::LADDER[0],
+        maglev_slots: maglev::TABLE_SIZES[0],
         ..service
     }
 }
 
-/// Of which services what becomes of the pods then, whether more about the first is another, which of the pods whose
-/// node is not named are here, and whether it is a while until the next one.
-type Step = (Vec<(usize, Fate)>, bool, u8, bool);
+/// One step of a test history: the pod changes by service number, whether the first changed service
+/// also switches its remote mode, the bit mask of local pods among those without a node name, and
+/// whether the grace period ends before the next step.
+type Step = (Vec<(usize, PodChange)>, bool, u8, bool);
 
-/// Services, and what becomes of their pods, step by step; now and then more than that.
-fn history() -> impl Strategy<Value = (Vec<Service>, Vec<Step>)> {
-    let places = prop_oneof![4 => Just(0b111_u8), 1 => any::<u8>()];
+/// Generates services and a sequence of pod changes, with an occasional change to something else.
+fn arbitrary_history() -> impl Strategy<Value = (Vec<Service>, Vec<Step>)> {
+    let local_pod_mask = prop_oneof![4 => Just(0b111_u8), 1 => any::<u8>()];
     let step = (
-        prop::collection::vec((0_usize..6, fate()), 1..3),
+        prop::collection::vec((0_usize..6, arbitrary_pod_change()), 1..3),
         prop::bool::weighted(0.1),
-        places,
+        local_pod_mask,
         any::<bool>(),
     );
-    let services = |count| (0..count).map(service).collect::<Vec<_>>();
+    let services = |count| (0..count).map(arbitrary_service).collect::<Vec<_>>();
     (
         (1_u8..6).prop_flat_map(services),
         prop::collection::vec(step, 1..8),
     )
 }
 
-fn state(services: &[Service]) -> Desired {
+fn desired_with_nodes(services: &[Service]) -> DesiredState {
     let node = |last: u8| Node {
         addresses: [IpAddr::from([192, 168, 56, last])].into(),
         ..Node::default()
     };
-    let here = Node {
-        labels: [(topology::ZONE.to_owned(), "near".to_owned())].into(),
+    let this_node = Node {
+        labels: [(topology::ZONE_LABEL.to_owned(), "near".to_owned())].into(),
         ..node(101)
     };
-    let nodes = [("here", here), ("met", node(102)), ("unmet", node(103))];
-    Desired {
-        nodes: nodes.map(|(name, it)| (name.to_owned(), it)).into(),
-        ..named(services)
+    let nodes = [
+        ("here", this_node),
+        ("met", node(102)),
+        ("unmet", node(103)),
+    ];
+    DesiredState {
+        nodes: nodes.map(|(name, node)| (name.to_owned(), node)).into(),
+        ..desired_from_list(services)
     }
 }
 
-/// Those of this node; `places`: which pods are on it, by bit, of those whose node is not named.
-fn surroundings(places: u8) -> Surroundings {
-    let here = (0..8).filter(|n| places & (1 << n) != 0);
-    Surroundings {
-        node: "here".to_owned(),
-        local_endpoints: here.map(|n| [10, 0, 0, n].into()).collect(),
+/// Returns the facts of the test node. `local_pod_mask` has one bit for each pod without a node
+/// name, set if the pod is local.
+fn test_node_facts(local_pod_mask: u8) -> NodeFacts {
+    let local_pods = (0..8).filter(|n| local_pod_mask & (1 << n) != 0);
+    NodeFacts {
+        node_name: "here".to_owned(),
+        local_endpoint_ips: local_pods.map(|n| [10, 0, 0, n].into()).collect(),
         host_addresses: [[192, 0, 2, 1].into()].into(),
         node_port_addresses: [[192, 0, 2, 1].into()].into(),
-        peers: [("met".to_owned(), [192, 168, 56, 102].into())].into(),
-        sockets: true,
-        ..Surroundings::default()
+        on_link_peers: [("met".to_owned(), [192, 168, 56, 102].into())].into(),
+        socket_lb_enabled: true,
+        ..NodeFacts::default()
     }
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
     #[test]
-    fn it_is_what_compiling_all_of_it_comes_to((mut services, steps) in history()) {
-        let mut around = surroundings(0b111);
-        let mut memo = Memo::default();
-        let mut before = state(&services);
-        let mut in_use = InUse::default();
-        let mut image = compile(&before, &around, &in_use).expect("fits");
-        in_use = apply(&in_use, &image);
-        for (fates, other, places, settled) in steps {
+    fn incremental_compile_equals_full_compile((mut services, steps) in arbitrary_history()) {
+        let mut node_facts = test_node_facts(0b111);
+        let mut cache = CompileCache::default();
+        let mut previous = desired_with_nodes(&services);
+        let mut live_state = LiveMapState::default();
+        let mut image = compile(&previous, &node_facts, &live_state).expect("fits");
+        live_state = simulate_apply(&live_state, &image);
+        for (changes, switch_mode, local_pod_mask, grace_period_ends) in steps {
             let count = services.len();
-            let first = &mut services[fates[0].0 % count];
-            first.elsewhere = match (other, first.elsewhere) {
+            let first = &mut services[changes[0].0 % count];
+            first.remote_mode = match (switch_mode, first.remote_mode) {
                 (true, Mode::Dsr) => Mode::Nat,
                 (true, _) => Mode::Dsr,
                 (false, same) => same,
             };
-            for (n, fate) in fates {
-                befall(&mut services[n % count].endpoints, fate);
+            for (n, change) in changes {
+                apply_pod_change(&mut services[n % count].endpoints, change);
             }
-            let now = state(&services);
-            let then = surroundings(places);
-            let all = compile(&now, &then, &in_use).expect("fits");
-            let before_this = ((&before, &around), &image);
-            let again = compile_again(before_this, (&now, &then), &in_use, &mut memo);
-            prop_assert_eq!(&again.expect("fits"), &all);
-            in_use = apply(&in_use, &all);
-            if settled {
-                in_use.primaries.clone_from(&all.primaries);
+            let current = desired_with_nodes(&services);
+            let current_facts = test_node_facts(local_pod_mask);
+            let full_image = compile(&current, &current_facts, &live_state).expect("fits");
+            let previous_compile = ((&previous, &node_facts), &image);
+            let incremental_image = compile_incremental(previous_compile, (&current, &current_facts), &live_state, &mut cache);
+            prop_assert_eq!(&incremental_image.expect("fits"), &full_image);
+            live_state = simulate_apply(&live_state, &full_image);
+            if grace_period_ends {
+                live_state.stateless_rev_nat.clone_from(&full_image.stateless_rev_nat);
             }
-            (before, around, image) = (now, then, all);
+            (previous, node_facts, image) = (current, current_facts, full_image);
         }
     }
 }
 
-/// A pod of this node.
-fn here(ip: u8, condition: Condition) -> (SocketAddr, Endpoint) {
+/// Returns a pod on the test node.
+fn local_pod(ip: u8, condition: EndpointCondition) -> (SocketAddr, Endpoint) {
     let endpoint = Endpoint {
         condition,
         node: Some("here".to_owned()),
@@ -233,89 +242,127 @@ fn here(ip: u8, condition: Condition) -> (SocketAddr, Endpoint) {
     (SocketAddr::from(([10, 0, 0, ip], 8080)), endpoint)
 }
 
-fn with(pods: impl Iterator<Item = (SocketAddr, Endpoint)>) -> Service {
+fn service_with_pods(pods: impl Iterator<Item = (SocketAddr, Endpoint)>) -> Service {
     Service {
         endpoints: pods.collect(),
         ..Service::default()
     }
 }
 
-/// Where it compiled everything anew, the property above would say nothing.
+/// Guards the property test above, which would prove nothing if every change caused a full compile.
 #[test]
-fn endpoints_alone_are_no_reason_to_compile_everything() {
-    let of = |n, pods: &[u8]| {
-        let pods = pods.iter().map(|&ip| here(ip, Condition::Ready));
-        reached(n, Protocol::Tcp, [true, true], with(pods))
+fn endpoint_changes_recompile_only_the_affected_services() {
+    let build_service = |n, pods: &[u8]| {
+        let pods = pods
+            .iter()
+            .map(|&ip| local_pod(ip, EndpointCondition::Ready));
+        with_frontends(n, Protocol::Tcp, [true, true], service_with_pods(pods))
     };
-    let around = surroundings(0b111);
-    let before = state(&[of(0, &[1, 2]), of(1, &[1, 2, 4]), of(2, &[5])]);
-    let in_use = InUse::default();
-    let image = compile(&before, &around, &in_use).expect("fits");
-    let in_use = apply(&in_use, &image);
-    let between = |now| {
-        let change = Change::between((&before, &around), (now, &around), &in_use);
+    let node_facts = test_node_facts(0b111);
+    let previous = desired_with_nodes(&[
+        build_service(0, &[1, 2]),
+        build_service(1, &[1, 2, 4]),
+        build_service(2, &[5]),
+    ]);
+    let live_state = LiveMapState::default();
+    let image = compile(&previous, &node_facts, &live_state).expect("fits");
+    let live_state = simulate_apply(&live_state, &image);
+    let change_to = |current| {
+        let change = EndpointChange::between_states(
+            (&previous, &node_facts),
+            (current, &node_facts),
+            &live_state,
+        );
         change.expect("endpoints alone")
     };
-    let names = |change: &Change<'_>, now: &Desired| -> Vec<String> {
-        let mut census = Census::of(|_| true);
-        census.follow(&now.services);
-        let part = change.part(now, &image, &in_use, &census);
-        part.services.keys().map(ToString::to_string).collect()
+    let affected_names = |change: &EndpointChange<'_>, current: &DesiredState| -> Vec<String> {
+        let mut endpoint_counts = EndpointCounts::with_filter(|_| true);
+        endpoint_counts.update(&current.services);
+        let affected = change.affected_state(current, &image, &live_state, &endpoint_counts);
+        affected.services.keys().map(ToString::to_string).collect()
     };
-    let mut memo = Memo::default();
-    let mut compiled =
-        |change: &Change<'_>, now| change.compile(&image, (now, &around), &in_use, &mut memo);
+    let mut cache = CompileCache::default();
+    let mut compiled = |change: &EndpointChange<'_>, current| {
+        change.compile_and_merge(&image, (current, &node_facts), &live_state, &mut cache)
+    };
 
-    let now = state(&[of(0, &[1, 2]), of(1, &[1, 3, 4]), of(2, &[5])]);
-    let change = between(&now);
+    let current = desired_with_nodes(&[
+        build_service(0, &[1, 2]),
+        build_service(1, &[1, 3, 4]),
+        build_service(2, &[5]),
+    ]);
+    let change = change_to(&current);
     assert_eq!(
         change.endpoints.len(),
         2,
-        "the one that went and the new one"
+        "the removed endpoint and the added one"
     );
     assert_eq!(
-        names(&change, &now),
+        affected_names(&change, &current),
         ["default/s00:80", "default/s01:80"],
-        "those of shared pods"
+        "all services that share the changed pods"
     );
-    assert!(compiled(&change, &now).is_ok());
+    assert!(compiled(&change, &current).is_ok());
 
-    let now = state(&[of(0, &[1, 2]), of(1, &[1, 2, 3, 4]), of(2, &[5])]);
-    let change = between(&now);
+    let current = desired_with_nodes(&[
+        build_service(0, &[1, 2]),
+        build_service(1, &[1, 2, 3, 4]),
+        build_service(2, &[5]),
+    ]);
+    let change = change_to(&current);
     assert_eq!(
-        names(&change, &now),
+        affected_names(&change, &current),
         ["default/s01:80"],
-        "whoever else has its other pods"
+        "services that share only unchanged pods are not affected"
     );
-    assert!(compiled(&change, &now).is_ok());
+    assert!(compiled(&change, &current).is_ok());
 
-    // What nobody is reached by any more is no matter of endpoints.
-    let none = state(&[of(0, &[1, 2]), of(1, &[]), of(2, &[5])]);
-    let change = between(&none);
-    assert_eq!(compiled(&change, &none), Err(TooNarrow::Altogether));
+    // A service that loses its last endpoint needs a full compile.
+    let emptied = desired_with_nodes(&[
+        build_service(0, &[1, 2]),
+        build_service(1, &[]),
+        build_service(2, &[5]),
+    ]);
+    let change = change_to(&emptied);
+    assert_eq!(
+        compiled(&change, &emptied),
+        Err(ScopeTooNarrow::NeedsFullCompile)
+    );
 }
 
-/// Others than the endpoint that changed may take new flows from then on, or none any more.
+/// A change to one endpoint can make other endpoints start or stop receiving new flows.
 #[test]
-fn endpoints_that_others_make_way_for_are_worked_out_anew() {
-    let of = |first| {
-        let pods = [here(1, first), here(2, Condition::Draining)];
-        reached(0, Protocol::Tcp, [false, false], with(pods.into_iter()))
+fn scope_widens_when_a_change_activates_other_endpoints() {
+    let build_service = |first| {
+        let pods = [
+            local_pod(1, first),
+            local_pod(2, EndpointCondition::Draining),
+        ];
+        with_frontends(
+            0,
+            Protocol::Tcp,
+            [false, false],
+            service_with_pods(pods.into_iter()),
+        )
     };
-    let around = surroundings(0b111);
-    let before = state(&[of(Condition::Ready)]);
-    let now = state(&[of(Condition::Draining)]);
-    let in_use = InUse::default();
-    let image = compile(&before, &around, &in_use).expect("fits");
-    let in_use = apply(&in_use, &image);
-    let change = Change::between((&before, &around), (&now, &around), &in_use);
+    let node_facts = test_node_facts(0b111);
+    let previous = desired_with_nodes(&[build_service(EndpointCondition::Ready)]);
+    let current = desired_with_nodes(&[build_service(EndpointCondition::Draining)]);
+    let live_state = LiveMapState::default();
+    let image = compile(&previous, &node_facts, &live_state).expect("fits");
+    let live_state = simulate_apply(&live_state, &image);
+    let change = EndpointChange::between_states(
+        (&previous, &node_facts),
+        (&current, &node_facts),
+        &live_state,
+    );
     let change = change.expect("endpoints alone");
-    let mut memo = Memo::default();
-    let now = (&now, &around);
-    let narrow = change.compile(&image, now, &in_use, &mut memo);
-    assert_eq!(narrow, Err(TooNarrow::Endpoints));
-    let wide = change.widened();
-    let wide = wide.compile(&image, now, &in_use, &mut memo);
-    let all = compile(now.0, now.1, &in_use).expect("fits");
-    assert_eq!(wide, Ok(all));
+    let mut cache = CompileCache::default();
+    let current = (&current, &node_facts);
+    let narrow = change.compile_and_merge(&image, current, &live_state, &mut cache);
+    assert_eq!(narrow, Err(ScopeTooNarrow::NeedsAllEndpoints));
+    let wide = change.with_all_endpoints();
+    let wide = wide.compile_and_merge(&image, current, &live_state, &mut cache);
+    let full_image = compile(current.0, current.1, &live_state).expect("fits");
+    assert_eq!(wide, Ok(full_image));
 }

@@ -1,4 +1,5 @@
-//! Which frontend replies are restored to, and whose flows are recorded for it.
+//! Tests for the choice of stateless reverse-NAT targets, and for which frontends then need flow
+//! entries.
 
 use std::collections::BTreeMap;
 
@@ -9,317 +10,404 @@ use proptest::prelude::*;
 use super::*;
 use crate::compile::{
     compile,
-    tests::{named, tcp},
+    tests::{desired_from_list, tcp_frontend},
 };
 
-/// A Maglev service of nat mode with these frontends and pods; those in 10.0.0.0/24 are here.
-fn service(frontends: &[&str], pods: &[&str]) -> Service {
+/// Returns a Maglev service in `nat` mode with these frontends and pods. Pods in 10.0.0.0/24 are
+/// local.
+fn maglev_service(frontends: &[&str], pods: &[&str]) -> Service {
     let endpoint = |addr: &&str| (addr.parse().expect("address"), Endpoint::default());
     Service {
-        frontends: frontends.iter().map(|it| tcp(it)).collect(),
+        frontends: frontends.iter().map(|addr| tcp_frontend(addr)).collect(),
         algorithm: Algorithm::Maglev,
-        maglev_slots: maglev::LADDER[0],
+        maglev_slots: maglev::TABLE_SIZES[0],
         endpoints: pods.iter().map(endpoint).collect(),
         ..Service::default()
     }
 }
 
-fn surroundings() -> Surroundings {
-    Surroundings {
-        node: "nuc01".into(),
-        local_endpoints: (0..10).map(|n| [10, 0, 0, n].into()).collect(),
+fn test_node_facts() -> NodeFacts {
+    NodeFacts {
+        node_name: "nuc01".into(),
+        local_endpoint_ips: (0..10).map(|n| [10, 0, 0, n].into()).collect(),
         node_port_addresses: BTreeSet::from([[192, 0, 2, 1].into()]),
-        peers: BTreeMap::from([("nuc02".into(), [192, 168, 56, 102].into())]),
-        sockets: true,
-        ..Surroundings::default()
+        on_link_peers: BTreeMap::from([("nuc02".into(), [192, 168, 56, 102].into())]),
+        socket_lb_enabled: true,
+        ..NodeFacts::default()
     }
 }
 
-fn fits(services: &[Service], around: &Surroundings, in_use: &InUse) -> MapImage {
-    let desired = named(services);
-    let image = compile(&desired, around, in_use).expect("fits");
-    let again = compile(&desired, around, &InUse::of(&image)).expect("fits");
-    assert_eq!(again, image, "what is in force changes");
+fn compile_and_check_stable(
+    services: &[Service],
+    node_facts: &NodeFacts,
+    live_state: &LiveMapState,
+) -> MapImage {
+    let desired = desired_from_list(services);
+    let image = compile(&desired, node_facts, live_state).expect("fits");
+    let recompiled =
+        compile(&desired, node_facts, &LiveMapState::from_image(&image)).expect("fits");
+    assert_eq!(
+        recompiled, image,
+        "recompiling the applied state changed the image"
+    );
     image
 }
 
-fn new(services: &[Service]) -> MapImage {
-    fits(services, &surroundings(), &InUse::default())
+fn compile_from_scratch(services: &[Service]) -> MapImage {
+    compile_and_check_stable(services, &test_node_facts(), &LiveMapState::default())
 }
 
-/// What replies of a pod are restored to; none where each of them needs a record.
-fn primary(image: &MapImage, pod: &str) -> Option<String> {
-    let primary = image.primaries.get(&key(&tcp(pod)))?;
-    let to = SocketAddr::new(primary.addr.to_ip(), primary.port.get());
-    let backend = &image.backends[&primary.backend.index()];
-    assert_eq!(backend.id, primary.backend);
-    assert_eq!(backend.restored, u32::from(!primary.is_none()));
-    if primary.is_none() {
+/// Returns the pod's stateless reverse-NAT target, or `None` if its replies need flow entries.
+fn rev_nat_target(image: &MapImage, pod: &str) -> Option<String> {
+    let entry = image
+        .stateless_rev_nat
+        .get(&frontend_key(&tcp_frontend(pod)))?;
+    let target = SocketAddr::new(entry.addr.to_ip(), entry.port.get());
+    let backend = &image.backends[&entry.backend.index()];
+    assert_eq!(backend.id, entry.backend);
+    assert_eq!(
+        backend.stateless_rev_nat,
+        u32::from(!entry.has_no_frontend())
+    );
+    if entry.has_no_frontend() {
         return None;
     }
-    let mut services = image.frontends.values().map(|it| it.service());
+    let mut services = image.frontends.values().map(|value| value.service());
     assert!(
-        services.any(|it| it == primary.service),
-        "counted for nobody"
+        services.any(|index| index == entry.service),
+        "the entry refers to a service without frontends"
     );
-    Some(to.to_string())
+    Some(target.to_string())
 }
 
-fn is_recorded(image: &MapImage, frontend: &str) -> bool {
-    image.frontends[&key(&tcp(frontend))].is_recorded()
+fn needs_flow_entries(image: &MapImage, frontend: &str) -> bool {
+    image.frontends[&frontend_key(&tcp_frontend(frontend))].needs_flow_entries()
 }
 
-/// Whether flows by the slots of every table are recorded; none where tables differ.
-fn all_recorded(image: &MapImage) -> Option<bool> {
-    let slots = image.tables.values().flat_map(|slots| slots.iter());
-    let mut slots = slots.map(|slot| slot.records());
+/// Returns whether the slots require flow entries, or `None` if the slots disagree or there are
+/// none.
+fn all_slots_need_flow_entries(image: &MapImage) -> Option<bool> {
+    let slots = image
+        .slots_by_offset
+        .values()
+        .flat_map(|slots| slots.iter());
+    let mut slots = slots.map(|slot| slot.creates_flow_entries());
     let first = slots.next()?;
-    slots.all(|it| it == first).then_some(first)
+    slots
+        .all(|is_stateful| is_stateful == first)
+        .then_some(first)
 }
 
-const A: &str = "10.0.0.2:8080";
-const B: &str = "10.0.0.3:8080";
-const REMOTE: &str = "10.0.1.2:8080";
+const POD_A: &str = "10.0.0.2:8080";
+const POD_B: &str = "10.0.0.3:8080";
+const REMOTE_POD: &str = "10.0.1.2:8080";
 const VIP: &str = "192.0.2.80:80";
-const SECOND: &str = "192.0.2.81:80";
-const THIRD: &str = "192.0.2.82:80";
+const SECOND_VIP: &str = "192.0.2.81:80";
+const THIRD_VIP: &str = "192.0.2.82:80";
 
 #[test]
-fn an_own_address_comes_before_an_external_one_and_that_before_a_node_port() {
-    let mut every = service(&[SECOND, THIRD], &[A, REMOTE]);
-    every.external = BTreeSet::from([tcp(VIP)]);
-    every.node_port = Some(NodePort {
+fn rev_nat_target_prefers_load_balancer_ip_then_external_ip_then_node_port() {
+    let mut with_all_frontends = maglev_service(&[SECOND_VIP, THIRD_VIP], &[POD_A, REMOTE_POD]);
+    with_all_frontends.external_ip_frontends = BTreeSet::from([tcp_frontend(VIP)]);
+    with_all_frontends.node_port = Some(NodePort {
         port: 30_000,
         protocol: Protocol::Tcp,
         families: BTreeSet::from([Family::V4]),
         left_to_kube_proxy: false,
     });
-    // The lowest of all, and lower than the external one.
+    // The node port has the lowest address, and must still be chosen last.
     let node_port = "192.0.2.1:30000";
     let mut expected = Vec::new();
-    for gone in [SECOND, THIRD, VIP] {
-        let image = new(std::slice::from_ref(&every));
-        let first = primary(&image, A).expect("one");
+    for removed in [SECOND_VIP, THIRD_VIP, VIP] {
+        let image = compile_from_scratch(std::slice::from_ref(&with_all_frontends));
+        let first = rev_nat_target(&image, POD_A).expect("one");
         for frontend in image.frontends.keys() {
             let frontend = SocketAddr::new(frontend.addr.to_ip(), frontend.port.get());
             let frontend = frontend.to_string();
-            assert_eq!(is_recorded(&image, &frontend), frontend != first);
+            assert_eq!(needs_flow_entries(&image, &frontend), frontend != first);
         }
-        assert_eq!(primary(&image, REMOTE), None, "its replies come by");
+        assert_eq!(
+            rev_nat_target(&image, REMOTE_POD),
+            None,
+            "a remote pod has no target"
+        );
         expected.push(first);
-        every.frontends.remove(&tcp(gone));
-        every.external.remove(&tcp(gone));
+        with_all_frontends.frontends.remove(&tcp_frontend(removed));
+        with_all_frontends
+            .external_ip_frontends
+            .remove(&tcp_frontend(removed));
     }
-    expected.extend(primary(&new(&[every]), A));
-    assert_eq!(expected, [SECOND, THIRD, VIP, node_port]);
+    expected.extend(rev_nat_target(
+        &compile_from_scratch(&[with_all_frontends]),
+        POD_A,
+    ));
+    assert_eq!(expected, [SECOND_VIP, THIRD_VIP, VIP, node_port]);
 }
 
 #[test]
-fn it_stays_while_its_frontend_is_there_and_moves_when_that_goes() {
-    let around = surroundings();
-    let first = new(&[service(&[SECOND], &[A])]);
-    assert_eq!(primary(&first, A).as_deref(), Some(SECOND));
-    let joined = [service(&[VIP, SECOND], &[A, B])];
-    let joined = fits(&joined, &around, &InUse::of(&first));
-    assert_eq!(primary(&joined, A).as_deref(), Some(SECOND), "kept");
-    assert_eq!(primary(&joined, B).as_deref(), Some(VIP), "new");
-    assert!(is_recorded(&joined, VIP) && is_recorded(&joined, SECOND));
-    // Of another service now, which is what counts it.
-    let moved = [service(&[VIP], &[B]), service(&[SECOND], &[A])];
-    let moved = fits(&moved, &around, &InUse::of(&joined));
-    assert_eq!(primary(&moved, A).as_deref(), Some(SECOND));
-    let counted = moved.primaries[&key(&tcp(A))].service;
-    let served = moved.frontends[&key(&tcp(SECOND))].service();
-    assert_eq!(counted, served, "whose flows they are");
-    assert!(!is_recorded(&moved, VIP) && !is_recorded(&moved, SECOND));
-    let without = fits(&[service(&[VIP], &[A, B])], &around, &InUse::of(&joined));
-    assert_eq!(primary(&without, A).as_deref(), Some(VIP));
-    assert!(!is_recorded(&without, VIP), "it answers for all its pods");
+fn rev_nat_target_changes_only_when_its_frontend_is_removed() {
+    let node_facts = test_node_facts();
+    let first = compile_from_scratch(&[maglev_service(&[SECOND_VIP], &[POD_A])]);
+    assert_eq!(rev_nat_target(&first, POD_A).as_deref(), Some(SECOND_VIP));
+    let joined = [maglev_service(&[VIP, SECOND_VIP], &[POD_A, POD_B])];
+    let joined = compile_and_check_stable(&joined, &node_facts, &LiveMapState::from_image(&first));
+    assert_eq!(
+        rev_nat_target(&joined, POD_A).as_deref(),
+        Some(SECOND_VIP),
+        "kept"
+    );
+    assert_eq!(rev_nat_target(&joined, POD_B).as_deref(), Some(VIP), "new");
+    assert!(needs_flow_entries(&joined, VIP) && needs_flow_entries(&joined, SECOND_VIP));
+    // The frontend moves to another service, whose counters must then get the replies.
+    let moved = [
+        maglev_service(&[VIP], &[POD_B]),
+        maglev_service(&[SECOND_VIP], &[POD_A]),
+    ];
+    let moved = compile_and_check_stable(&moved, &node_facts, &LiveMapState::from_image(&joined));
+    assert_eq!(rev_nat_target(&moved, POD_A).as_deref(), Some(SECOND_VIP));
+    let counted = moved.stateless_rev_nat[&frontend_key(&tcp_frontend(POD_A))].service;
+    let served = moved.frontends[&frontend_key(&tcp_frontend(SECOND_VIP))].service();
+    assert_eq!(
+        counted, served,
+        "replies count for the frontend's new service"
+    );
+    assert!(!needs_flow_entries(&moved, VIP) && !needs_flow_entries(&moved, SECOND_VIP));
+    let without = compile_and_check_stable(
+        &[maglev_service(&[VIP], &[POD_A, POD_B])],
+        &node_facts,
+        &LiveMapState::from_image(&joined),
+    );
+    assert_eq!(rev_nat_target(&without, POD_A).as_deref(), Some(VIP));
+    assert!(
+        !needs_flow_entries(&without, VIP),
+        "the frontend is the target of all its pods"
+    );
 }
 
 #[test]
-fn it_stays_where_the_pod_leaves_its_service_for_connections_do() {
-    let other = service(&[SECOND], &[A]);
-    let before = new(&[service(&[VIP], &[A]), other.clone()]);
-    assert_eq!(primary(&before, A).as_deref(), Some(VIP));
-    let left = [service(&[VIP], &[B]), other.clone()];
-    let left = fits(&left, &surroundings(), &InUse::of(&before));
-    assert_eq!(primary(&left, A).as_deref(), Some(VIP));
-    assert!(is_recorded(&left, SECOND) && !is_recorded(&left, VIP));
-    let gone = fits(&[other], &surroundings(), &InUse::of(&left));
-    assert_eq!(primary(&gone, A).as_deref(), Some(SECOND));
-    assert!(!is_recorded(&gone, SECOND));
+fn rev_nat_target_is_kept_after_the_pod_leaves_the_service() {
+    let second_service = maglev_service(&[SECOND_VIP], &[POD_A]);
+    let before = compile_from_scratch(&[maglev_service(&[VIP], &[POD_A]), second_service.clone()]);
+    assert_eq!(rev_nat_target(&before, POD_A).as_deref(), Some(VIP));
+    let pod_left = [maglev_service(&[VIP], &[POD_B]), second_service.clone()];
+    let pod_left = compile_and_check_stable(
+        &pod_left,
+        &test_node_facts(),
+        &LiveMapState::from_image(&before),
+    );
+    assert_eq!(rev_nat_target(&pod_left, POD_A).as_deref(), Some(VIP));
+    assert!(needs_flow_entries(&pod_left, SECOND_VIP) && !needs_flow_entries(&pod_left, VIP));
+    let service_removed = compile_and_check_stable(
+        &[second_service],
+        &test_node_facts(),
+        &LiveMapState::from_image(&pod_left),
+    );
+    assert_eq!(
+        rev_nat_target(&service_removed, POD_A).as_deref(),
+        Some(SECOND_VIP)
+    );
+    assert!(!needs_flow_entries(&service_removed, SECOND_VIP));
 }
 
 #[test]
-fn of_two_services_of_a_pod_the_other_one_is_recorded() {
-    let image = new(&[service(&[VIP], &[A]), service(&[SECOND], &[A, B])]);
-    assert_eq!(primary(&image, A).as_deref(), Some(VIP));
-    assert_eq!(primary(&image, B).as_deref(), Some(SECOND));
-    assert!(!is_recorded(&image, VIP));
-    assert!(is_recorded(&image, SECOND));
-    assert_eq!(all_recorded(&image), Some(false), "entries decide it");
+fn second_service_of_a_shared_pod_needs_flow_entries() {
+    let image = compile_from_scratch(&[
+        maglev_service(&[VIP], &[POD_A]),
+        maglev_service(&[SECOND_VIP], &[POD_A, POD_B]),
+    ]);
+    assert_eq!(rev_nat_target(&image, POD_A).as_deref(), Some(VIP));
+    assert_eq!(rev_nat_target(&image, POD_B).as_deref(), Some(SECOND_VIP));
+    assert!(!needs_flow_entries(&image, VIP));
+    assert!(needs_flow_entries(&image, SECOND_VIP));
+    assert_eq!(
+        all_slots_need_flow_entries(&image),
+        Some(false),
+        "the frontend flag decides, not the slots"
+    );
 }
 
 #[test]
-fn round_robin_and_affinity_give_none_and_leave_that_of_another_service() {
-    let in_turn = Service {
+fn round_robin_and_affinity_services_set_no_rev_nat_target_and_do_not_block_other_services() {
+    let round_robin = Service {
         algorithm: Algorithm::RoundRobin,
-        ..service(&[VIP], &[A, B])
+        ..maglev_service(&[VIP], &[POD_A, POD_B])
     };
-    let affine = Service {
-        affinity: Some(std::time::Duration::from_secs(60)),
-        ..service(&[VIP], &[A, B])
+    let with_affinity = Service {
+        affinity_timeout: Some(std::time::Duration::from_secs(60)),
+        ..maglev_service(&[VIP], &[POD_A, POD_B])
     };
-    for other in [in_turn, affine] {
-        let image = new(std::slice::from_ref(&other));
-        assert_eq!(primary(&image, A), None);
-        assert!(image.primaries.contains_key(&key(&tcp(A))), "replies leave");
-        assert!(!is_recorded(&image, VIP), "slots and turns decide it");
-        let image = new(&[other, service(&[SECOND], &[A])]);
-        assert_eq!(primary(&image, A).as_deref(), Some(SECOND));
-        assert_eq!(primary(&image, B), None);
-        assert!(is_recorded(&image, VIP));
-        assert!(!is_recorded(&image, SECOND));
+    for stateful_service in [round_robin, with_affinity] {
+        let image = compile_from_scratch(std::slice::from_ref(&stateful_service));
+        assert_eq!(rev_nat_target(&image, POD_A), None);
+        assert!(
+            image
+                .stateless_rev_nat
+                .contains_key(&frontend_key(&tcp_frontend(POD_A))),
+            "the pod still has an entry"
+        );
+        assert!(
+            !needs_flow_entries(&image, VIP),
+            "the slots and the algorithm decide, not the frontend flag"
+        );
+        let image =
+            compile_from_scratch(&[stateful_service, maglev_service(&[SECOND_VIP], &[POD_A])]);
+        assert_eq!(rev_nat_target(&image, POD_A).as_deref(), Some(SECOND_VIP));
+        assert_eq!(rev_nat_target(&image, POD_B), None);
+        assert!(needs_flow_entries(&image, VIP));
+        assert!(!needs_flow_entries(&image, SECOND_VIP));
     }
 }
 
 #[test]
-fn datagrams_have_none_and_those_to_pods_here_are_recorded() {
+fn local_udp_backends_have_no_rev_nat_target_and_need_flow_entries() {
     let udp = |addr: &str| lb_model::Frontend {
         protocol: Protocol::Udp,
-        ..tcp(addr)
+        ..tcp_frontend(addr)
     };
-    let mut of_dns = service(&[], &[A]);
-    of_dns.frontends = BTreeSet::from([udp(VIP)]);
-    let image = new(std::slice::from_ref(&of_dns));
-    let of = udp(A);
-    assert!(image.primaries[&key(&of)].is_none());
-    assert_eq!(all_recorded(&image), Some(true));
-    // Nor do they take the one of TCP for theirs.
-    let image = new(&[of_dns, service(&[SECOND], &[A])]);
-    assert!(image.primaries[&key(&of)].is_none());
-    assert_eq!(primary(&image, A).as_deref(), Some(SECOND));
-    assert!(!image.frontends[&key(&udp(VIP))].is_recorded());
+    let mut udp_service = maglev_service(&[], &[POD_A]);
+    udp_service.frontends = BTreeSet::from([udp(VIP)]);
+    let image = compile_from_scratch(std::slice::from_ref(&udp_service));
+    let udp_backend = udp(POD_A);
+    assert!(image.stateless_rev_nat[&frontend_key(&udp_backend)].has_no_frontend());
+    assert_eq!(all_slots_need_flow_entries(&image), Some(true));
+    // A UDP backend does not inherit the target of the TCP backend at the same address.
+    let image = compile_from_scratch(&[udp_service, maglev_service(&[SECOND_VIP], &[POD_A])]);
+    assert!(image.stateless_rev_nat[&frontend_key(&udp_backend)].has_no_frontend());
+    assert_eq!(rev_nat_target(&image, POD_A).as_deref(), Some(SECOND_VIP));
+    assert!(!image.frontends[&frontend_key(&udp(VIP))].needs_flow_entries());
 }
 
 #[test]
-fn where_nodes_with_shared_vips_find_different_ways_all_flows_are_recorded() {
-    let nat = service(&[VIP], &[A]);
-    let of_node = Service {
-        elsewhere: Mode::Dsr,
+fn all_flows_need_entries_if_nodes_sharing_a_vip_may_forward_differently() {
+    let nat = maglev_service(&[VIP], &[POD_A]);
+    let local_policy = Service {
+        remote_mode: Mode::Dsr,
         external_policy: TrafficPolicy::Local,
         ..nat.clone()
     };
-    let shared = Surroundings {
-        shared: true,
-        ..surroundings()
+    let sharing_vips = NodeFacts {
+        shares_vips: true,
+        ..test_node_facts()
     };
     let dsr = [Service {
-        elsewhere: Mode::Dsr,
+        remote_mode: Mode::Dsr,
         ..nat.clone()
     }];
-    let image = fits(&dsr, &shared, &InUse::default());
-    assert_eq!(primary(&image, A).as_deref(), Some(VIP));
-    for service in [nat, of_node] {
+    let image = compile_and_check_stable(&dsr, &sharing_vips, &LiveMapState::default());
+    assert_eq!(rev_nat_target(&image, POD_A).as_deref(), Some(VIP));
+    for service in [nat, local_policy] {
         let services = [service];
-        let image = fits(&services, &shared, &InUse::default());
-        assert_eq!(primary(&image, A), None);
-        let to_packets = image.frontends.values().map(|it| it.service());
-        let to_packets = to_packets.map(|index| image.services[&index].offset());
-        let mut slots = to_packets.flat_map(|offset| image.tables[&offset].iter());
-        assert!(slots.all(|slot| slot.records()));
-        // Flows of the time before rely on it.
-        let before = new(&services);
-        assert!(primary(&before, A).is_some());
-        let image = fits(&services, &shared, &InUse::of(&before));
-        assert_eq!(primary(&image, A).as_deref(), Some(VIP));
+        let image = compile_and_check_stable(&services, &sharing_vips, &LiveMapState::default());
+        assert_eq!(rev_nat_target(&image, POD_A), None);
+        let packet_tables = image.frontends.values().map(|value| value.service());
+        let packet_tables = packet_tables.map(|index| image.services[&index].offset());
+        let mut slots = packet_tables.flat_map(|offset| image.slots_by_offset[&offset].iter());
+        assert!(slots.all(|slot| slot.creates_flow_entries()));
+        // An existing target is kept, because older flows rely on it.
+        let before = compile_from_scratch(&services);
+        assert!(rev_nat_target(&before, POD_A).is_some());
+        let image =
+            compile_and_check_stable(&services, &sharing_vips, &LiveMapState::from_image(&before));
+        assert_eq!(rev_nat_target(&image, POD_A).as_deref(), Some(VIP));
     }
 }
 
 #[test]
-fn what_is_gone_keeps_it_where_connections_are_left_to_it() {
-    let before = InUse::of(&new(&[service(&[VIP], &[A])]));
-    let after = [service(&[VIP], &[B])];
+fn removed_backend_keeps_its_rev_nat_target_only_if_its_connections_are_kept() {
+    let before =
+        LiveMapState::from_image(&compile_from_scratch(&[maglev_service(&[VIP], &[POD_A])]));
+    let after = [maglev_service(&[VIP], &[POD_B])];
     for leaves_gone in [false, true] {
-        let in_use = InUse {
-            leaves_gone,
+        let live_state = LiveMapState {
+            keeps_removed_backend_flows: leaves_gone,
             ..before.clone()
         };
-        let image = compile(&named(&after), &surroundings(), &in_use).expect("fits");
-        let kept = image.primaries.get(&key(&tcp(A)));
-        assert_eq!(kept.is_some_and(|it| !it.is_none()), leaves_gone);
+        let image =
+            compile(&desired_from_list(&after), &test_node_facts(), &live_state).expect("fits");
+        let kept = image
+            .stateless_rev_nat
+            .get(&frontend_key(&tcp_frontend(POD_A)));
+        assert_eq!(
+            kept.is_some_and(|entry| !entry.has_no_frontend()),
+            leaves_gone
+        );
     }
 }
 
-/// A service of which the property varies only this: its frontends and pods by number, how it
-/// picks, and whether others are reached by `dsr`.
-type Sketch = (BTreeSet<u8>, BTreeSet<u8>, u8, bool);
+/// The parameters of a generated service: its frontend numbers, its pod numbers, its backend
+/// selection (0: round robin, 1: Maglev with affinity, otherwise Maglev), and whether it uses DSR.
+type ServiceParams = (BTreeSet<u8>, BTreeSet<u8>, u8, bool);
 
-fn sketches() -> impl Strategy<Value = Vec<Sketch>> {
+fn arbitrary_service_params() -> impl Strategy<Value = Vec<ServiceParams>> {
     let numbers = || prop::collection::btree_set(0_u8..6, 1..4);
-    let sketch = (numbers(), numbers(), 0_u8..4, any::<bool>());
-    prop::collection::vec(sketch, 1..4)
+    let params = (numbers(), numbers(), 0_u8..4, any::<bool>());
+    prop::collection::vec(params, 1..4)
 }
 
-fn sketched(sketches: &[Sketch]) -> Vec<Service> {
+fn build_services(service_params: &[ServiceParams]) -> Vec<Service> {
     let mut used = BTreeSet::new();
-    let service = |(frontends, pods, pick, dsr): &Sketch| {
-        let own: Vec<_> = frontends.iter().filter(|it| used.insert(**it)).collect();
-        let own: Vec<_> = own.iter().map(|n| format!("192.0.2.{n}:80")).collect();
-        let own: Vec<_> = own.iter().map(|it| &it[..]).collect();
-        // Half of them are here.
+    let service = |(frontends, pods, selection, dsr): &ServiceParams| {
+        let unique_frontends: Vec<_> = frontends
+            .iter()
+            .filter(|number| used.insert(**number))
+            .collect();
+        let unique_frontends: Vec<_> = unique_frontends
+            .iter()
+            .map(|n| format!("192.0.2.{n}:80"))
+            .collect();
+        let unique_frontends: Vec<_> = unique_frontends.iter().map(|addr| &addr[..]).collect();
+        // Half of the pods are local.
         let pods = pods.iter().map(|n| format!("10.0.{}.{n}:8080", n % 2));
         let pods: Vec<_> = pods.collect();
-        let pods: Vec<_> = pods.iter().map(|it| &it[..]).collect();
-        let mut service = service(&own, &pods);
-        match pick {
+        let pods: Vec<_> = pods.iter().map(|addr| &addr[..]).collect();
+        let mut service = maglev_service(&unique_frontends, &pods);
+        match selection {
             0 => service.algorithm = Algorithm::RoundRobin,
-            1 => service.affinity = Some(std::time::Duration::from_secs(60)),
+            1 => service.affinity_timeout = Some(std::time::Duration::from_secs(60)),
             _ => {}
         }
         if *dsr {
-            service.elsewhere = Mode::Dsr;
+            service.remote_mode = Mode::Dsr;
         }
         service
     };
-    sketches.iter().map(service).collect()
+    service_params.iter().map(service).collect()
 }
 
 proptest! {
     #[test]
-    fn no_reply_is_restored_to_a_frontend_that_its_flow_did_not_come_by(
-        history in prop::collection::vec(sketches(), 1..4),
+    fn replies_are_never_reverse_translated_to_the_wrong_frontend(
+        history in prop::collection::vec(arbitrary_service_params(), 1..4),
         shared in any::<bool>(),
     ) {
-        let around = Surroundings { shared, ..surroundings() };
-        let mut in_use = InUse::default();
-        for sketches in history {
-            let services = sketched(&sketches);
-            let image = fits(&services, &around, &in_use);
+        let node_facts = NodeFacts { shares_vips: shared, ..test_node_facts() };
+        let mut live_state = LiveMapState::default();
+        for service_params in history {
+            let services = build_services(&service_params);
+            let image = compile_and_check_stable(&services, &node_facts, &live_state);
             for service in &services {
-                let computes = service.algorithm == Algorithm::Maglev
-                    && service.affinity.is_none()
-                    && (service.elsewhere == Mode::Dsr || !shared);
-                let here = service.endpoints.keys();
-                let here = here.filter(|it| around.local_endpoints.contains(&it.ip()));
-                for pod in here {
-                    let primary = primary(&image, &pod.to_string());
+                let can_be_stateless = service.algorithm == Algorithm::Maglev
+                    && service.affinity_timeout.is_none()
+                    && (service.remote_mode == Mode::Dsr || !shared);
+                let local_pods = service.endpoints.keys();
+                let local_pods = local_pods.filter(|addr| node_facts.local_endpoint_ips.contains(&addr.ip()));
+                for pod in local_pods {
+                    let target = rev_nat_target(&image, &pod.to_string());
                     prop_assert!(
-                        primary.is_some() || !computes || service.frontends.is_empty(),
-                        "{pod} of a service that computes has none"
+                        target.is_some() || !can_be_stateless || service.frontends.is_empty(),
+                        "{pod} belongs to a stateless service but has no reverse-NAT target"
                     );
                     for frontend in &service.frontends {
                         let frontend = frontend.addr.to_string();
-                        let other = primary.as_ref().is_some_and(|it| *it != frontend);
+                        let has_other_target = target.as_ref().is_some_and(|target_addr| *target_addr != frontend);
                         prop_assert!(
-                            !other || is_recorded(&image, &frontend),
-                            "{pod} would answer for {primary:?} in place of {frontend}"
+                            !has_other_target || needs_flow_entries(&image, &frontend),
+                            "{pod} would answer for {target:?} in place of {frontend}"
                         );
                     }
                 }
             }
-            in_use = InUse::of(&image);
+            live_state = LiveMapState::from_image(&image);
         }
     }
 }

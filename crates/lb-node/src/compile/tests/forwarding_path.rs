@@ -1,134 +1,163 @@
-//! How backends are reached: here, by `nat`, by a peer.
+//! Tests for the choice of a backend's forwarding path: local, NAT, or DSR through a peer.
 
 use lb_common::BackendId;
 
 use super::*;
 
-/// A service whose one pod is on this node, if on any that is named.
-fn placed(node: Option<&str>, elsewhere: Mode) -> Desired {
+/// Returns a desired state with one service, whose only pod has the node name `node`.
+fn desired_with_pod_on(node: Option<&str>, remote_mode: Mode) -> DesiredState {
     let mut service = Service {
-        elsewhere,
-        ..plain(1)
+        remote_mode,
+        ..simple_service(1)
     };
     for endpoint in service.endpoints.values_mut() {
         endpoint.node = node.map(str::to_owned);
     }
-    state(&[(1, service)].into())
+    desired_from_numbered(&[(1, service)].into())
 }
 
 #[test]
-fn where_a_backend_is_decides_its_mode() {
-    let mut surroundings = Surroundings {
-        node: "nuc01".into(),
-        ..Surroundings::default()
+fn backend_location_determines_its_forwarding_mode() {
+    let mut node_facts = NodeFacts {
+        node_name: "nuc01".into(),
+        ..NodeFacts::default()
     };
-    let mode = |desired: &Desired, surroundings: &Surroundings| {
-        let image = compile(desired, surroundings, &InUse::default()).expect("fits");
+    let mode = |desired: &DesiredState, node_facts: &NodeFacts| {
+        let image = compile(desired, node_facts, &LiveMapState::default()).expect("fits");
         image.backends[&1].mode()
     };
-    let unplaced = placed(None, Mode::Nat);
-    assert_eq!(mode(&unplaced, &surroundings), Mode::Nat);
-    surroundings.host_addresses.insert([10, 0, 0, 1].into());
-    assert_eq!(mode(&unplaced, &surroundings), Mode::Local);
-    for elsewhere in [Mode::Nat, Mode::Dsr] {
-        let here = placed(Some("nuc01"), elsewhere);
-        assert_eq!(mode(&here, &surroundings), Mode::Local);
-        let there = placed(Some("nuc02"), elsewhere);
-        assert_eq!(mode(&there, &surroundings), Mode::Nat, "not a peer");
+    let without_node = desired_with_pod_on(None, Mode::Nat);
+    assert_eq!(mode(&without_node, &node_facts), Mode::Nat);
+    node_facts.host_addresses.insert([10, 0, 0, 1].into());
+    assert_eq!(mode(&without_node, &node_facts), Mode::Local);
+    for remote_mode in [Mode::Nat, Mode::Dsr] {
+        let local = desired_with_pod_on(Some("nuc01"), remote_mode);
+        assert_eq!(mode(&local, &node_facts), Mode::Local);
+        let remote = desired_with_pod_on(Some("nuc02"), remote_mode);
+        assert_eq!(mode(&remote, &node_facts), Mode::Nat, "not a peer");
     }
 
-    let desired = placed(Some("nuc02"), Mode::Dsr);
+    let desired = desired_with_pod_on(Some("nuc02"), Mode::Dsr);
     let addr = [192, 168, 56, 102].into();
-    surroundings.peers.insert("nuc02".into(), addr);
-    assert_eq!(mode(&desired, &surroundings), Mode::Dsr);
-    let image = compile(&desired, &surroundings, &InUse::default()).expect("fits");
-    assert_eq!(image.backends[&1].via.to_ip(), addr);
+    node_facts.on_link_peers.insert("nuc02".into(), addr);
+    assert_eq!(mode(&desired, &node_facts), Mode::Dsr);
+    let image = compile(&desired, &node_facts, &LiveMapState::default()).expect("fits");
+    assert_eq!(image.backends[&1].peer_addr.to_ip(), addr);
 }
 
 #[test]
-fn a_peer_without_bgp_dsr_gets_frames_only_if_the_author_chose_dsr() {
-    let surroundings = Surroundings {
-        peers: [("nuc02".to_owned(), [192, 168, 56, 102].into())].into(),
-        without_bgp_dsr: ["nuc02".to_owned()].into(),
-        ..Surroundings::default()
+fn peer_without_bgp_dsr_support_gets_dsr_only_if_the_mode_is_explicit() {
+    let node_facts = NodeFacts {
+        on_link_peers: [("nuc02".to_owned(), [192, 168, 56, 102].into())].into(),
+        peers_without_bgp_dsr: ["nuc02".to_owned()].into(),
+        ..NodeFacts::default()
     };
-    for (chosen, expected) in [(false, Mode::Nat), (true, Mode::Dsr)] {
-        let mut desired = placed(Some("nuc02"), Mode::Dsr);
+    for (is_explicit, expected) in [(false, Mode::Nat), (true, Mode::Dsr)] {
+        let mut desired = desired_with_pod_on(Some("nuc02"), Mode::Dsr);
         let services = &mut desired.services;
-        services.change(|_, _| true, |_, service| service.chosen.mode = chosen);
-        let image = compile(&desired, &surroundings, &InUse::default()).expect("fits");
+        services.update_where(
+            |_, _| true,
+            |_, service| service.explicit.mode = is_explicit,
+        );
+        let image = compile(&desired, &node_facts, &LiveMapState::default()).expect("fits");
         assert_eq!(image.backends[&1].mode(), expected);
     }
 }
 
 #[test]
-fn a_node_behind_routers_is_a_peer_by_an_address_of_the_packets_family() {
-    let desired = placed(Some("nuc04"), Mode::Dsr);
-    let [v4, own]: [IpAddr; 2] = [[10, 20, 0, 104].into(), [192, 168, 56, 101].into()];
-    let [v6, own6] = ["fd00:20::104", "fd00::165"].map(|it| it.parse::<IpAddr>().expect("valid"));
-    let by = |ways: &[(IpAddr, IpAddr)]| {
-        let ways = ways.iter().copied().collect();
-        let around = Surroundings {
-            tunnels: [("nuc04".to_owned(), ways)].into(),
-            ..Surroundings::default()
+fn dsr_to_a_routed_peer_needs_a_tunnel_address_of_the_same_family() {
+    let desired = desired_with_pod_on(Some("nuc04"), Mode::Dsr);
+    let [peer_v4, local_v4]: [IpAddr; 2] = [[10, 20, 0, 104].into(), [192, 168, 56, 101].into()];
+    let [peer_v6, local_v6] =
+        ["fd00:20::104", "fd00::165"].map(|text| text.parse::<IpAddr>().expect("valid"));
+    let compile_with_tunnels = |address_pairs: &[(IpAddr, IpAddr)]| {
+        let address_pairs = address_pairs.iter().copied().collect();
+        let node_facts = NodeFacts {
+            tunnel_peers: [("nuc04".to_owned(), address_pairs)].into(),
+            ..NodeFacts::default()
         };
-        compile(&desired, &around, &InUse::default()).expect("fits")
+        compile(&desired, &node_facts, &LiveMapState::default()).expect("fits")
     };
-    let image = by(&[(v6, own6), (v4, own)]);
+    let image = compile_with_tunnels(&[(peer_v6, local_v6), (peer_v4, local_v4)]);
     let backend = image.backends[&1];
-    assert_eq!((backend.mode(), backend.via.to_ip()), (Mode::Dsr, v4));
-    let known = [v4, own].map(Addr::from);
-    assert_eq!(image.peers.get(&known[0]), Some(&known[1]));
-    assert!(image.addresses[&known[1]].contains(AddressUse::TUNNEL));
-    assert_eq!(by(&[(v6, own6)]).backends[&1].mode(), Mode::Nat);
+    assert_eq!(
+        (backend.mode(), backend.peer_addr.to_ip()),
+        (Mode::Dsr, peer_v4)
+    );
+    let peer_and_local = [peer_v4, local_v4].map(Addr::from);
+    assert_eq!(
+        image.peers.get(&peer_and_local[0]),
+        Some(&peer_and_local[1])
+    );
+    assert!(image.addresses[&peer_and_local[1]].contains(AddressRoles::TUNNEL));
+    assert_eq!(
+        compile_with_tunnels(&[(peer_v6, local_v6)]).backends[&1].mode(),
+        Mode::Nat
+    );
 }
 
 #[test]
-fn old_flows_go_on_the_way_they_began_by_where_new_ones_take_another() {
-    let mut desired = placed(Some("nuc02"), Mode::Dsr);
-    let mut around = Surroundings::default();
-    let alone = compile(&desired, &around, &InUse::default()).expect("fits");
-    let new = |image: &MapImage| {
-        let slots = image.tables.values().flat_map(|slots| slots.iter());
+fn existing_flows_keep_their_nat_backend_when_new_flows_switch_to_dsr() {
+    let mut desired = desired_with_pod_on(Some("nuc02"), Mode::Dsr);
+    let mut node_facts = NodeFacts::default();
+    let without_peer = compile(&desired, &node_facts, &LiveMapState::default()).expect("fits");
+    let backend_for_new_flows = |image: &MapImage| {
+        let slots = image
+            .slots_by_offset
+            .values()
+            .flat_map(|slots| slots.iter());
         let ids: BTreeSet<_> = slots.map(|slot| slot.current()).collect();
         ids.into_iter().next().expect("one")
     };
-    let old = new(&alone);
+    let old = backend_for_new_flows(&without_peer);
     let peer = [192, 168, 56, 102].into();
-    around.peers.insert("nuc02".into(), peer);
-    let met = compile(&desired, &around, &InUse::of(&alone)).expect("fits");
+    node_facts.on_link_peers.insert("nuc02".into(), peer);
+    let with_peer = compile(
+        &desired,
+        &node_facts,
+        &LiveMapState::from_image(&without_peer),
+    )
+    .expect("fits");
     let mode = |id: BackendId| {
-        let backend = met.backends[&id.index()];
-        (backend.mode(), backend.alive, backend.open)
+        let backend = with_peer.backends[&id.index()];
+        (backend.mode(), backend.liveness, backend.accepts_new_flows)
     };
     assert_eq!(mode(old), (Mode::Nat, Backend::ALIVE, 0));
-    assert_eq!(mode(new(&met)), (Mode::Dsr, Backend::ALIVE, 1));
-    let again = compile(&desired, &around, &InUse::of(&met)).expect("fits");
-    assert_eq!(again, met);
-    let service = desired.services.get_mut(&name(1)).expect("there");
+    assert_eq!(
+        mode(backend_for_new_flows(&with_peer)),
+        (Mode::Dsr, Backend::ALIVE, 1)
+    );
+    let recompiled =
+        compile(&desired, &node_facts, &LiveMapState::from_image(&with_peer)).expect("fits");
+    assert_eq!(recompiled, with_peer);
+    let service = desired.services.get_mut(&service_name(1)).expect("there");
     service.endpoints.clear();
-    let gone = compile(&desired, &around, &InUse::of(&met)).expect("fits");
-    assert!(gone.backends.is_empty());
+    let without_endpoints =
+        compile(&desired, &node_facts, &LiveMapState::from_image(&with_peer)).expect("fits");
+    assert!(without_endpoints.backends.is_empty());
 }
 
 #[test]
-fn what_peers_hand_over_has_a_table_of_its_own() {
+fn dsr_traffic_from_peers_uses_a_separate_table_of_local_backends() {
     let service = Service {
-        elsewhere: Mode::Dsr,
-        endpoints: (0..6).map(|n| pod(n, 1, Condition::Ready)).collect(),
-        ..plain(1)
+        remote_mode: Mode::Dsr,
+        endpoints: (0..6)
+            .map(|n| pod_endpoint(n, 1, EndpointCondition::Ready))
+            .collect(),
+        ..simple_service(1)
     };
-    let desired = state(&[(1, service)].into());
-    let around = surroundings();
-    let image = compile(&desired, &around, &InUse::default()).expect("fits");
+    let desired = desired_from_numbered(&[(1, service)].into());
+    let node_facts = test_node_facts();
+    let image = compile(&desired, &node_facts, &LiveMapState::default()).expect("fits");
     let lens = |image: &MapImage| -> Vec<_> {
         let tables = image.services.iter();
-        tables.map(|(&index, it)| (index, it.len())).collect()
+        tables.map(|(&index, table)| (index, table.len())).collect()
     };
-    assert_eq!(lens(&image), [(0, 6), (65_536, 4)], "0 to 3 are here");
-    let again = compile(&desired, &around, &InUse::of(&image)).expect("fits");
-    assert_eq!(again, image, "nothing moves");
-    let elsewhere = Surroundings::default();
-    let image = compile(&desired, &elsewhere, &InUse::of(&image)).expect("fits");
+    assert_eq!(lens(&image), [(0, 6), (65_536, 4)], "pods 0 to 3 are local");
+    let recompiled =
+        compile(&desired, &node_facts, &LiveMapState::from_image(&image)).expect("fits");
+    assert_eq!(recompiled, image, "nothing moves");
+    let no_local_pods = NodeFacts::default();
+    let image = compile(&desired, &no_local_pods, &LiveMapState::from_image(&image)).expect("fits");
     assert_eq!(lens(&image), [(0, 6)]);
 }

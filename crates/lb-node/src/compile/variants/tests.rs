@@ -1,46 +1,61 @@
-//! Which parts a service has, and whose a frontend is.
+//! Tests for splitting services into variants and for the ownership of frontends.
 
 use std::net::IpAddr;
 
 use super::*;
-use crate::compile::tests::{named, tcp};
+use crate::compile::tests::{desired_from_list, tcp_frontend};
 
-fn service(external_policy: TrafficPolicy, internal_policy: TrafficPolicy) -> Service {
+fn service_with_policies(
+    external_policy: TrafficPolicy,
+    internal_policy: TrafficPolicy,
+) -> Service {
     Service {
-        frontends: [tcp("192.0.2.1:80")].into(),
-        cluster: [tcp("10.96.0.1:80")].into(),
+        frontends: [tcp_frontend("192.0.2.1:80")].into(),
+        cluster_ip_frontends: [tcp_frontend("10.96.0.1:80")].into(),
         external_policy,
         internal_policy,
         ..Service::default()
     }
 }
 
-fn surroundings(sockets: bool) -> Surroundings {
-    Surroundings {
-        sockets,
-        ..Surroundings::default()
+fn test_node_facts(socket_lb_enabled: bool) -> NodeFacts {
+    NodeFacts {
+        socket_lb_enabled,
+        ..NodeFacts::default()
     }
 }
 
-/// The policy of each part, with the addresses of its frontends and of its internal ones.
-fn of(service: &Service, sockets: bool) -> Vec<String> {
-    let desired = named(std::slice::from_ref(service));
-    let parts = parts(&desired, &surroundings(sockets), &InUse::default()).expect("no clash");
+/// Describes each variant by its policy, its packet frontend addresses and its socket frontend
+/// addresses.
+fn describe_variants(service: &Service, socket_lb_enabled: bool) -> Vec<String> {
+    let desired = desired_from_list(std::slice::from_ref(service));
+    let variants = split_into_variants(
+        &desired,
+        &test_node_facts(socket_lb_enabled),
+        &LiveMapState::default(),
+    )
+    .expect("no clash");
     let addresses = |frontends: &BTreeSet<Frontend>| -> Vec<IpAddr> {
-        frontends.iter().map(|it| it.addr.ip()).collect()
+        frontends
+            .iter()
+            .map(|frontend| frontend.addr.ip())
+            .collect()
     };
-    parts
-        .parts
+    variants
+        .variants
         .values()
-        .map(|part| {
-            let (packets, sockets) = (addresses(&part.frontends), addresses(&part.internal));
-            format!("{} {packets:?} {sockets:?}", part.policy.name())
+        .map(|variant| {
+            let (packets, sockets) = (
+                addresses(&variant.packet_frontends),
+                addresses(&variant.socket_frontends),
+            );
+            format!("{} {packets:?} {sockets:?}", variant.policy.name())
         })
         .collect()
 }
 
 #[test]
-fn a_service_has_a_part_for_each_policy_that_holds_for_anybody() {
+fn a_service_has_one_variant_for_each_traffic_policy_in_use() {
     use TrafficPolicy::{Cluster, Local};
     let cases = [
         (
@@ -65,32 +80,41 @@ fn a_service_has_a_part_for_each_policy_that_holds_for_anybody() {
         ),
     ];
     for (external, internal, expected) in cases {
-        let service = service(external, internal);
-        assert_eq!(of(&service, true), expected);
-        let alone = format!("{} [192.0.2.1] []", external.name());
-        assert_eq!(of(&service, false), [alone], "no sockets are served");
+        let service = service_with_policies(external, internal);
+        assert_eq!(describe_variants(&service, true), expected);
+        let packets_only = format!("{} [192.0.2.1] []", external.name());
+        assert_eq!(
+            describe_variants(&service, false),
+            [packets_only],
+            "no sockets are served"
+        );
     }
 }
 
 #[test]
-fn a_cluster_ip_belongs_to_one_service_which_may_have_it_as_external_ip_too() {
-    let mut service = service(TrafficPolicy::Local, TrafficPolicy::Local);
-    service.external = service.cluster.clone();
+fn a_cluster_ip_can_be_an_external_ip_only_of_its_own_service() {
+    let mut service = service_with_policies(TrafficPolicy::Local, TrafficPolicy::Local);
+    service.external_ip_frontends = service.cluster_ip_frontends.clone();
     let expected = "Local [10.96.0.1, 192.0.2.1] [10.96.0.1]";
-    assert_eq!(of(&service, true), ["Cluster [] [192.0.2.1]", expected]);
-    let thief = Service {
-        external: [tcp("10.96.0.1:80")].into(),
+    assert_eq!(
+        describe_variants(&service, true),
+        ["Cluster [] [192.0.2.1]", expected]
+    );
+    let conflicting = Service {
+        external_ip_frontends: [tcp_frontend("10.96.0.1:80")].into(),
         ..Service::default()
     };
-    service.external.clear();
-    let desired = named(&[service, thief]);
-    let clash = parts(&desired, &surroundings(true), &InUse::default())
+    service.external_ip_frontends.clear();
+    let desired = desired_from_list(&[service, conflicting]);
+    let clash = split_into_variants(&desired, &test_node_facts(true), &LiveMapState::default())
         .err()
-        .map(|it| it.to_string());
+        .map(|error| error.to_string());
     let clash = clash.expect("refused");
     assert!(
         clash.starts_with("10.96.0.1:80/tcp is a frontend of both"),
         "{clash}"
     );
-    assert!(parts(&desired, &surroundings(false), &InUse::default()).is_ok());
+    assert!(
+        split_into_variants(&desired, &test_node_facts(false), &LiveMapState::default()).is_ok()
+    );
 }

@@ -12,7 +12,7 @@ fn address(interface: u32, addr: &str) -> Address {
         global: true,
         secondary: false,
         usable: true,
-        created: 0,
+        created_centisecs: 0,
     }
 }
 
@@ -26,7 +26,7 @@ fn link(index: u32, name: &str) -> (u32, Link) {
 }
 
 #[test]
-fn source_of_new_flows_is_the_first_primary_global_usable_one() {
+fn preferred_source_is_the_first_usable_primary_global_address() {
     let mut addresses = [
         address(2, "169.254.1.1"),
         address(2, "10.0.0.1"),
@@ -39,19 +39,25 @@ fn source_of_new_flows_is_the_first_primary_global_usable_one() {
     addresses[0].global = false;
     addresses[1].usable = false;
     addresses[2].secondary = true;
-    let snapshot = Snapshot {
+    let snapshot = NetworkSnapshot {
         links: BTreeMap::new(),
         addresses: addresses.into(),
     };
-    assert_eq!(snapshot.first_global(2, false), Some(ip("10.0.0.4")));
-    assert_eq!(snapshot.first_global(2, true), Some(ip("fd00::4")));
-    assert_eq!(snapshot.first_global(3, true), None);
-    assert_eq!(snapshot.first_global(9, false), None);
+    assert_eq!(
+        snapshot.preferred_source_address(2, false),
+        Some(ip("10.0.0.4"))
+    );
+    assert_eq!(
+        snapshot.preferred_source_address(2, true),
+        Some(ip("fd00::4"))
+    );
+    assert_eq!(snapshot.preferred_source_address(3, true), None);
+    assert_eq!(snapshot.preferred_source_address(9, false), None);
 }
 
 #[test]
-fn an_unknown_name_is_answered_with_the_known_ones() {
-    let snapshot = Snapshot {
+fn error_for_an_unknown_interface_lists_the_existing_interfaces() {
+    let snapshot = NetworkSnapshot {
         links: BTreeMap::from([link(1, "lo"), link(2, "eth0"), link(5, "cni0")]),
         addresses: vec![],
     };
@@ -63,56 +69,59 @@ fn an_unknown_name_is_answered_with_the_known_ones() {
 }
 
 #[test]
-fn surroundings_leave_out_what_is_gone() {
-    let snapshot = Snapshot {
+fn node_facts_omit_attached_interfaces_that_no_longer_exist() {
+    let snapshot = NetworkSnapshot {
         links: BTreeMap::from([link(1, "lo"), link(2, "eth0")]),
         addresses: vec![address(1, "127.0.0.1"), address(2, "192.168.56.1")],
     };
-    let surroundings = snapshot.surroundings(
+    let node_facts = snapshot.build_node_facts(
         "nuc01",
         &BTreeMap::from([(2, true), (7, false)]),
         BTreeSet::from([ip("10.244.1.5")]),
-        &SnatChoice::default(),
+        &SnatConfig::default(),
     );
-    assert_eq!(surroundings.node, "nuc01");
+    assert_eq!(node_facts.node_name, "nuc01");
     let host = [ip("127.0.0.1"), ip("192.168.56.1")];
-    assert_eq!(surroundings.host_addresses, host.into());
-    assert_eq!(surroundings.local_endpoints, [ip("10.244.1.5")].into());
+    assert_eq!(node_facts.host_addresses, host.into());
+    assert_eq!(node_facts.local_endpoint_ips, [ip("10.244.1.5")].into());
     let uplink = DeviceFacts {
         name: "eth0".to_owned(),
         snat_v4: Some(Snat::shared(ip("192.168.56.1"), 1_024..=65_535)),
         xdp_redirect: true,
         ..DeviceFacts::default()
     };
-    assert_eq!(surroundings.devices, [(2, uplink)].into());
+    assert_eq!(node_facts.devices, [(2, uplink)].into());
 }
 
 #[test]
-fn a_dedicated_source_serves_the_interfaces_of_its_network() {
-    let snapshot = Snapshot {
+fn dedicated_snat_address_is_used_only_on_interfaces_in_its_subnet() {
+    let snapshot = NetworkSnapshot {
         links: BTreeMap::from([link(2, "eth0"), link(3, "flannel.1")]),
         addresses: vec![address(2, "192.168.56.1"), address(3, "10.244.1.0")],
     };
-    let choice = SnatChoice {
-        addresses: vec![ip("fd00::50"), ip("192.168.56.50")],
-        ports: 50_000..=50_999,
+    let config = SnatConfig {
+        dedicated_addresses: vec![ip("fd00::50"), ip("192.168.56.50")],
+        shared_ports: 50_000..=50_999,
     };
     let attached = BTreeMap::from([(2, true), (3, false)]);
     let devices = snapshot
-        .surroundings("nuc01", &attached, BTreeSet::new(), &choice)
+        .build_node_facts("nuc01", &attached, BTreeSet::new(), &config)
         .devices;
-    let own = Snat::shared(ip("10.244.1.0"), 50_000..=50_999);
+    let shared_with_host = Snat::shared(ip("10.244.1.0"), 50_000..=50_999);
     let dedicated = Snat {
         addr: ip("192.168.56.50"),
         ports: 1_024..=65_535,
     };
     assert_eq!(devices[&2].snat_v4, Some(dedicated));
-    assert_eq!(devices[&3].snat_v4, Some(own));
-    assert_eq!(devices[&2].snat_v6, None, "not of its network");
+    assert_eq!(devices[&3].snat_v4, Some(shared_with_host));
+    assert_eq!(
+        devices[&2].snat_v6, None,
+        "the address is not in the interface's subnet"
+    );
 }
 
 #[test]
-fn on_point_to_point_links_the_own_end_counts() {
+fn point_to_point_address_uses_the_local_end_not_the_peer() {
     let mut message = AddressMessage::default();
     message.header.index = 4;
     message.header.prefix_len = 32;
@@ -133,7 +142,7 @@ fn on_point_to_point_links_the_own_end_counts() {
 }
 
 #[test]
-fn what_an_interface_is_made_of_is_read() {
+fn link_kind_is_parsed_from_link_info() {
     let kind = |kind| {
         let mut message = LinkMessage::default();
         let infos = vec![LinkInfo::Kind(kind)];
@@ -142,8 +151,8 @@ fn what_an_interface_is_made_of_is_read() {
     };
     assert_eq!(kind(InfoKind::Veth), LinkKind::Veth);
     assert_eq!(kind(InfoKind::Bond), LinkKind::Bond);
-    assert_eq!(kind(InfoKind::Vxlan), LinkKind::Tunnel);
-    assert_eq!(kind(InfoKind::Geneve), LinkKind::Tunnel);
+    assert_eq!(kind(InfoKind::Vxlan), LinkKind::UdpTunnel);
+    assert_eq!(kind(InfoKind::Geneve), LinkKind::UdpTunnel);
     assert_eq!(kind(InfoKind::Vrf), LinkKind::Vrf);
     assert_eq!(kind(InfoKind::Bridge), LinkKind::Bridge);
     assert_eq!(Link::from(LinkMessage::default()).kind, LinkKind::Other);

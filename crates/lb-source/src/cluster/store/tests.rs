@@ -9,46 +9,46 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::{
-    Loaded,
+    LoadedSource,
     cluster::{
-        table::{Named, Told},
-        watches::sourced,
+        table::{KeyedObject, WatchResult},
+        watches::to_keyed_object,
     },
-    object::Object,
+    object::KubeObject,
 };
 
 mod options;
 mod pools;
 
-/// A cluster in which nothing is yet.
-fn empty() -> Kept {
-    listed(Terms::default())
+/// Returns an empty, synced store with default options.
+fn empty_store() -> ObjectStore {
+    synced_store(TranslateOptions::default())
 }
 
-/// The same, read on these terms.
-fn listed(terms: Terms) -> Kept {
-    let mut kept = Kept::new(terms);
-    each!(&mut kept, table => {
-        table.take(Ok(Event::Init));
-        assert!(table.take(Ok(Event::InitDone)));
+/// Returns an empty, synced store with the given options.
+fn synced_store(options: TranslateOptions) -> ObjectStore {
+    let mut store = ObjectStore::new(options);
+    each!(&mut store, table => {
+        table.apply_event(Ok(Event::Init));
+        assert!(table.apply_event(Ok(Event::InitDone)));
     });
-    kept
+    store
 }
 
-/// A Service at an external IP.
-fn service(name: &str, annotations: Value, ip: &str) -> Told<Service> {
-    applied(web(name, annotations, ip))
+/// Returns an apply event for a Service with one external IP.
+fn service_event(name: &str, annotations: Value, ip: &str) -> WatchResult<Service> {
+    apply_event(service_json(name, annotations, ip))
 }
 
-fn web(name: &str, annotations: Value, ip: &str) -> Value {
+fn service_json(name: &str, annotations: Value, ip: &str) -> Value {
     json!({
         "metadata": {"name": name, "namespace": "default", "annotations": annotations},
         "spec": {"externalIPs": [ip], "ports": [{"port": 80}]},
     })
 }
 
-/// An object that was created in one year, and says since another one what it says.
-fn dated(mut object: Value, created: u32, edited: u32) -> Value {
+/// Sets the years in which the object was created and its spec was last edited.
+fn with_timestamps(mut object: Value, created: u32, edited: u32) -> Value {
     let start = |year| format!("{year}-01-01T00:00:00Z");
     object["metadata"]["creationTimestamp"] = json!(start(created));
     object["metadata"]["managedFields"] =
@@ -56,29 +56,32 @@ fn dated(mut object: Value, created: u32, edited: u32) -> Value {
     object
 }
 
-/// An object as its watch tells of it.
-fn applied<T: Resource + Object + DeserializeOwned>(object: Value) -> Told<T> {
-    applied_as(object, |it| it)
+/// Returns the watch event that applies `object`.
+fn apply_event<T: Resource + KubeObject + DeserializeOwned>(object: Value) -> WatchResult<T> {
+    apply_event_with(object, |object| object)
 }
 
-/// The same in the form that it is kept in.
-fn applied_as<K: Resource + DeserializeOwned, T: Object>(
+/// Returns the watch event that applies `object`, converted to its stored form.
+fn apply_event_with<K: Resource + DeserializeOwned, T: KubeObject>(
     object: Value,
-    read: fn(K) -> T,
-) -> Told<T> {
+    convert: fn(K) -> T,
+) -> WatchResult<T> {
     let object = serde_json::from_value(object).expect("an object");
-    Ok(Event::Apply(sourced(object, read)))
+    Ok(Event::Apply(to_keyed_object(object, convert)))
 }
 
-/// What it tells in place of that.
-fn instead<T>(told: Told<T>, event: fn(Named<T>) -> Event<Named<T>>) -> Told<T> {
-    told.map(|told| match told {
+/// Changes an apply event into another type of event for the same object.
+fn with_event_type<T>(
+    result: WatchResult<T>,
+    event: fn(KeyedObject<T>) -> Event<KeyedObject<T>>,
+) -> WatchResult<T> {
+    result.map(|applied| match applied {
         Event::Apply(object) => event(object),
-        _ => unreachable!("it is applied"),
+        _ => unreachable!("expected an apply event"),
     })
 }
 
-fn failed<T>(code: u16) -> Told<T> {
+fn list_error<T>(code: u16) -> WatchResult<T> {
     let status = Status {
         status: Some(StatusSummary::Failure),
         message: format!("it says {code}"),
@@ -89,71 +92,98 @@ fn failed<T>(code: u16) -> Told<T> {
     Err(watcher::Error::InitialListFailed(error))
 }
 
-fn outcome(kept: &mut Kept) -> Loaded {
-    kept.outcome(&mut Known::default())
-        .expect("all that is valid")
+fn translate_store(store: &mut ObjectStore) -> LoadedSource {
+    store
+        .translate(&mut TranslationCache::default())
+        .expect("the valid objects translate")
 }
 
-/// The names of the Services that are served.
-fn served(loaded: &Loaded) -> Vec<String> {
+/// Returns the names of the services in the desired state.
+fn service_names(loaded: &LoadedSource) -> Vec<String> {
     let names = loaded.desired.services.keys();
-    names.map(|it| it.0.clone()).collect()
+    names.map(|name| name.0.clone()).collect()
 }
 
 const A: &str = "192.168.56.11";
 const B: &str = "192.168.56.12";
 
 #[test]
-fn what_has_two_mistakes_counts_as_it_was_and_a_newcomer_not_at_all() {
-    let mut kept = empty();
-    kept.services.take(service("a", json!({}), A));
-    let before = outcome(&mut kept);
-    assert_eq!(served(&before), ["default/a:80"]);
+fn an_invalid_service_keeps_its_last_valid_version_and_a_new_one_is_not_served() {
+    let mut store = empty_store();
+    store.services.apply_event(service_event("a", json!({}), A));
+    let before = translate_store(&mut store);
+    assert_eq!(service_names(&before), ["default/a:80"]);
     let mistakes = json!({"naru.dev/algorithm": "sideways", "naru.dev/maglev-slots": "7"});
-    kept.services.take(service("a", mistakes.clone(), A));
-    kept.services.take(service("b", mistakes, B));
-    let after = outcome(&mut kept);
+    store
+        .services
+        .apply_event(service_event("a", mistakes.clone(), A));
+    store.services.apply_event(service_event("b", mistakes, B));
+    let after = translate_store(&mut store);
     assert_eq!(after.desired, before.desired);
-    let of = |name: &str| {
-        let named = format!("Service default/{name}");
-        let notes = after
-            .notes
+    let rejections_for = |name: &str| {
+        let label = format!("Service default/{name}");
+        let warnings = after
+            .warnings
             .iter()
-            .filter(move |it| it.refused && it.object == named);
-        notes.map(|it| it.what.clone()).collect::<Vec<_>>()
+            .filter(move |warning| warning.object_rejected && warning.object == label);
+        warnings
+            .map(|warning| warning.message.clone())
+            .collect::<Vec<_>>()
     };
-    assert_eq!(of("a").len(), 2, "{:?}", after.notes);
-    assert!(of("a").iter().all(|it| it.contains("last valid version")));
-    assert!(of("b").iter().all(|it| it.contains("already has")));
-    kept.services.take(service("a", json!({}), B));
-    let mended = outcome(&mut kept).notes;
-    assert!(mended.iter().all(|it| it.object != "Service default/a"));
+    assert_eq!(rejections_for("a").len(), 2, "{:?}", after.warnings);
+    assert!(
+        rejections_for("a")
+            .iter()
+            .all(|message| message.contains("last valid version"))
+    );
+    assert!(
+        rejections_for("b")
+            .iter()
+            .all(|message| message.contains("already has"))
+    );
+    store.services.apply_event(service_event("a", json!({}), B));
+    let after_fix = translate_store(&mut store).warnings;
+    assert!(
+        after_fix
+            .iter()
+            .all(|warning| warning.object != "Service default/a")
+    );
 }
 
 #[test]
-fn a_pool_with_a_mistake_makes_the_configuration_stale_and_a_service_does_not() {
-    let mut kept = empty();
-    kept.pools.take(applied(pool("lan", "192.0.2.8-192.0.2.9")));
+fn an_invalid_pool_marks_the_configuration_as_rejected_but_an_invalid_service_does_not() {
+    let mut store = empty_store();
+    store
+        .pools
+        .apply_event(apply_event(pool_json("lan", "192.0.2.8-192.0.2.9")));
     let mistake = json!({"naru.dev/algorithm": "sideways"});
-    kept.services.take(service("a", mistake, A));
-    let refused = |loaded: &Loaded| -> Vec<String> {
-        let refused = loaded.notes.iter().filter(|it| it.refused);
-        refused.map(|it| it.object.clone()).collect()
+    store.services.apply_event(service_event("a", mistake, A));
+    let rejected = |loaded: &LoadedSource| -> Vec<String> {
+        let rejected = loaded
+            .warnings
+            .iter()
+            .filter(|warning| warning.object_rejected);
+        rejected.map(|warning| warning.object.clone()).collect()
     };
-    let before = outcome(&mut kept);
-    assert_eq!(refused(&before), ["Service default/a"]);
-    assert!(!before.is_stale());
-    kept.pools.take(applied(pool("lan", "192.0.2.9-192.0.2.8")));
-    let after = outcome(&mut kept);
+    let before = translate_store(&mut store);
+    assert_eq!(rejected(&before), ["Service default/a"]);
+    assert!(!before.has_rejected_config());
+    store
+        .pools
+        .apply_event(apply_event(pool_json("lan", "192.0.2.9-192.0.2.8")));
+    let after = translate_store(&mut store);
     assert_eq!(
-        refused(&after),
+        rejected(&after),
         ["IPAddressPool metallb-system/lan", "Service default/a"]
     );
-    assert!(after.is_stale());
-    assert_eq!(after.desired, before.desired, "as it was");
+    assert!(after.has_rejected_config());
+    assert_eq!(
+        after.desired, before.desired,
+        "the last valid pool stays applied"
+    );
 }
 
-fn slice(service: &str, address: &str) -> Told<Slice> {
+fn slice_event(service: &str, address: &str) -> WatchResult<CompactSlice> {
     let object = json!({
         "metadata": {
             "name": format!("{service}-1"),
@@ -164,112 +194,138 @@ fn slice(service: &str, address: &str) -> Told<Slice> {
         "endpoints": [{"addresses": [address]}],
         "ports": [{"name": "", "port": 8080, "protocol": "TCP"}],
     });
-    applied_as(object, |it: EndpointSlice| it.into())
+    apply_event_with(object, |slice: EndpointSlice| slice.into())
 }
 
-/// Held to one that looks at everything each time.
+/// Compares each step with a store that validates all objects every time.
 #[test]
-fn what_is_not_valid_is_not_looked_at_again_for_endpoints_of_others() {
-    let (mut kept, mut known) = (empty(), Known::default());
-    let mut anew = empty();
+fn endpoint_changes_of_valid_services_stay_incremental_while_another_service_is_invalid() {
+    let (mut store, mut cache) = (empty_store(), TranslationCache::default());
+    let mut reference = empty_store();
     let valid = || json!({});
-    let mistaken = || json!({"naru.dev/algorithm": "sideways"});
-    let (one, other) = ("10.244.1.2", "10.244.1.3");
-    // Of what there is a Service, or else endpoints; and whether these alone are looked at.
+    let invalid = || json!({"naru.dev/algorithm": "sideways"});
+    let (pod_a, pod_b) = ("10.244.1.2", "10.244.1.3");
+    // Each step: Service name, its annotations (`None` updates its EndpointSlice instead), address,
+    // and whether the translation should be incremental.
     let steps: [(&str, Option<Value>, &str, bool); 9] = [
         ("a", Some(valid()), A, false),
         ("b", Some(valid()), B, false),
-        ("a", None, one, false),
-        ("b", None, one, false),
-        ("b", Some(mistaken()), A, false),
-        ("a", None, other, true),
-        ("b", None, other, false),
-        ("a", None, one, true),
+        ("a", None, pod_a, false),
+        ("b", None, pod_a, false),
+        ("b", Some(invalid()), A, false),
+        ("a", None, pod_b, true),
+        ("b", None, pod_b, false),
+        ("a", None, pod_a, true),
         ("b", Some(valid()), B, false),
     ];
-    for (step, (name, annotations, address, alone)) in steps.into_iter().enumerate() {
-        for kept in [&mut kept, &mut anew] {
+    for (step, (name, annotations, address, is_incremental)) in steps.into_iter().enumerate() {
+        for store in [&mut store, &mut reference] {
             match &annotations {
-                Some(it) => kept.services.take(service(name, it.clone(), address)),
-                None => kept.slices.take(slice(name, address)),
+                Some(annotations) => {
+                    store
+                        .services
+                        .apply_event(service_event(name, annotations.clone(), address))
+                }
+                None => store.slices.apply_event(slice_event(name, address)),
             };
         }
-        anew.judged = None;
-        let all = kept.objects(&Refused::new());
-        let judged = kept.as_before(&all, &mut known);
-        assert_eq!(judged.is_some(), alone, "step {step}");
-        kept.judged = judged.map(|(_, judged)| judged);
-        let (quick, whole) = (kept.outcome(&mut known).unwrap(), outcome(&mut anew));
-        assert_eq!(quick.desired, whole.desired, "step {step}");
-        assert_eq!(quick.notes, whole.notes, "step {step}");
+        reference.last_validation = None;
+        let all = store.objects_with_fallbacks(&FallbacksByLabel::new());
+        let incremental = store.translate_incrementally(&all, &mut cache);
+        assert_eq!(incremental.is_some(), is_incremental, "step {step}");
+        store.last_validation = incremental.map(|(_, validation)| validation);
+        let (cached, full) = (
+            store.translate(&mut cache).unwrap(),
+            translate_store(&mut reference),
+        );
+        assert_eq!(cached.desired, full.desired, "step {step}");
+        assert_eq!(cached.warnings, full.warnings, "step {step}");
     }
 }
 
 #[test]
-fn whoever_comes_later_gives_way_whatever_its_name() {
-    let mut kept = empty();
-    kept.services.take(service("m", json!({}), A));
-    let before = outcome(&mut kept);
+fn the_later_service_loses_an_address_conflict_regardless_of_its_name() {
+    let mut store = empty_store();
+    store.services.apply_event(service_event("m", json!({}), A));
+    let before = translate_store(&mut store);
     for newcomer in ["a", "z"] {
-        kept.services.take(service(newcomer, json!({}), A));
-        assert_eq!(outcome(&mut kept).desired, before.desired, "{newcomer}");
+        store
+            .services
+            .apply_event(service_event(newcomer, json!({}), A));
+        assert_eq!(
+            translate_store(&mut store).desired,
+            before.desired,
+            "{newcomer}"
+        );
     }
-    // One that was valid where it was stays there.
+    // A valid Service that is edited to use the conflicting address keeps its previous address.
     for address in [B, A] {
-        kept.services.take(service("b", json!({}), address));
+        store
+            .services
+            .apply_event(service_event("b", json!({}), address));
         let both = ["default/b:80", "default/m:80"];
-        assert_eq!(served(&outcome(&mut kept)), both, "{address}");
+        assert_eq!(
+            service_names(&translate_store(&mut store)),
+            both,
+            "{address}"
+        );
     }
 }
 
 #[test]
-fn who_was_refused_does_not_come_in_by_a_change_or_a_list_of_the_other() {
-    let mut kept = empty();
-    kept.services.take(service("m", json!({}), A));
-    let before = outcome(&mut kept);
-    // One that never counted, and one that counted elsewhere.
-    kept.services.take(service("b", json!({}), B));
-    outcome(&mut kept);
+fn a_conflict_loser_stays_rejected_when_the_winner_is_updated_or_relisted() {
+    let mut store = empty_store();
+    store.services.apply_event(service_event("m", json!({}), A));
+    let before = translate_store(&mut store);
+    // Service `a` was never valid, and Service `b` was valid at another address.
+    store.services.apply_event(service_event("b", json!({}), B));
+    translate_store(&mut store);
     for name in ["a", "b"] {
-        kept.services.take(service(name, json!({}), A));
+        store
+            .services
+            .apply_event(service_event(name, json!({}), A));
     }
     let both = ["default/b:80", "default/m:80"];
-    assert_eq!(served(&outcome(&mut kept)), both);
+    assert_eq!(service_names(&translate_store(&mut store)), both);
     for time in 0..3 {
-        kept.services
-            .take(service("m", json!({"touched": time.to_string()}), A));
-        assert_eq!(served(&outcome(&mut kept)), both, "touched");
-        kept.services.take(Ok(Event::Init));
+        store
+            .services
+            .apply_event(service_event("m", json!({"touched": time.to_string()}), A));
+        assert_eq!(service_names(&translate_store(&mut store)), both, "touched");
+        store.services.apply_event(Ok(Event::Init));
         for name in ["a", "b", "m"] {
-            let listed = instead(service(name, json!({}), A), Event::InitApply);
-            kept.services.take(listed);
+            let listed = with_event_type(service_event(name, json!({}), A), Event::InitApply);
+            store.services.apply_event(listed);
         }
-        kept.services.take(Ok(Event::InitDone));
-        assert_eq!(served(&outcome(&mut kept)), both, "listed");
+        store.services.apply_event(Ok(Event::InitDone));
+        assert_eq!(service_names(&translate_store(&mut store)), both, "listed");
     }
-    assert_eq!(outcome(&mut kept).desired.services.len(), 2);
+    assert_eq!(translate_store(&mut store).desired.services.len(), 2);
     assert_eq!(before.desired.services.len(), 1);
 }
 
 #[test]
-fn where_nothing_counted_before_the_older_one_does() {
+fn the_older_service_wins_an_address_conflict_after_a_restart() {
     for [older, younger] in [["a", "m"], ["m", "a"]] {
-        let mut kept = empty();
+        let mut store = empty_store();
         for (year, name) in [(2025, older), (2026, younger)] {
-            let service = dated(web(name, json!({}), A), year, year);
-            kept.services.take(applied(service));
+            let service = with_timestamps(service_json(name, json!({}), A), year, year);
+            store.services.apply_event(apply_event(service));
         }
-        assert_eq!(served(&outcome(&mut kept)), [format!("default/{older}:80")]);
+        assert_eq!(
+            service_names(&translate_store(&mut store)),
+            [format!("default/{older}:80")]
+        );
     }
 }
 
 #[test]
-fn a_mistake_that_was_always_there_costs_no_more_than_what_it_is_about() {
-    let mut kept = listed(Terms {
-        pooled: true,
-        ..Terms::default()
+fn a_service_that_was_never_valid_is_served_without_its_invalid_fields() {
+    let mut store = synced_store(TranslateOptions {
+        pools_only: true,
+        ..TranslateOptions::default()
     });
-    let web = |given: Value| {
+    let web = |ingress: Value| {
         let object = json!({
             "metadata": {
                 "name": "web",
@@ -286,31 +342,53 @@ fn a_mistake_that_was_always_there_costs_no_more_than_what_it_is_about() {
                 "externalIPs": ["10.96.0.0/16"],
                 "ports": [{"port": 80, "nodePort": 30080}],
             },
-            "status": {"loadBalancer": {"ingress": given}},
+            "status": {"loadBalancer": {"ingress": ingress}},
         });
-        applied(object)
+        apply_event(object)
     };
-    // Without an address it is given none that it did not ask for.
-    kept.services.take(web(json!([])));
-    let loaded = outcome(&mut kept);
+    // A Service without an address is not allocated one that it did not request.
+    store.services.apply_event(web(json!([])));
+    let loaded = translate_store(&mut store);
     let port = loaded.desired.services.values().next().expect("a port");
-    assert!(port.cluster.len() == 1 && port.node_port.is_some() && port.external.is_empty());
-    assert!(loaded.desired.balancers.is_empty());
-    let said = |it: &Note| it.refused && it.what.contains("its cluster IP, its node ports");
-    assert!(loaded.notes.iter().any(said), "{:?}", loaded.notes);
+    assert!(
+        port.cluster_ip_frontends.len() == 1
+            && port.node_port.is_some()
+            && port.external_ip_frontends.is_empty()
+    );
+    assert!(loaded.desired.address_requests.is_empty());
+    let is_expected = |warning: &Warning| {
+        warning.object_rejected && warning.message.contains("its cluster IP, its node ports")
+    };
+    assert!(
+        loaded.warnings.iter().any(is_expected),
+        "{:?}",
+        loaded.warnings
+    );
 
-    // With one it keeps it, though its pool is not valid either, and nobody gets another of that.
-    kept.pools.take(applied(pool("lan", "192.0.2.8-192.0.2.1")));
-    kept.services.take(web(json!([{"ip": "192.0.2.4"}])));
-    let desired = outcome(&mut kept).desired;
+    // A Service keeps its address even if its pool is also invalid. That pool allocates no new
+    // addresses.
+    store
+        .pools
+        .apply_event(apply_event(pool_json("lan", "192.0.2.8-192.0.2.1")));
+    store
+        .services
+        .apply_event(web(json!([{"ip": "192.0.2.4"}])));
+    let desired = translate_store(&mut store).desired;
     let pool = &desired.pools["lan"];
     assert!(pool.ranges.len() == 1 && !pool.auto_assign);
     assert_eq!(pool.ranges[0].to_string(), "192.0.2.4-192.0.2.4");
-    let balancer = desired.balancers.values().next().expect("it is ours");
-    assert_eq!(balancer.given, [std::net::IpAddr::from([192, 0, 2, 4])]);
-    assert!(balancer.requested.is_empty());
+    let balancer = desired
+        .address_requests
+        .values()
+        .next()
+        .expect("the Service requests an address");
+    assert_eq!(
+        balancer.status_addresses,
+        [std::net::IpAddr::from([192, 0, 2, 4])]
+    );
+    assert!(balancer.requested_addresses.is_empty());
 
-    // Where it is not known whom it is for, it is for those inside.
+    // With invalid source ranges, the Service is reachable only from inside the cluster.
     let object = json!({
         "metadata": {"name": "inside", "namespace": "default"},
         "spec": {
@@ -321,53 +399,68 @@ fn a_mistake_that_was_always_there_costs_no_more_than_what_it_is_about() {
         },
         "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.5"}]}},
     });
-    kept.services.take(applied(object));
-    let desired = outcome(&mut kept).desired;
-    let inside = lb_model::BalancerName("default/inside".to_owned());
-    assert!(!desired.balancers.contains_key(&inside));
+    store.services.apply_event(apply_event(object));
+    let desired = translate_store(&mut store).desired;
+    let inside = lb_model::LoadBalancerName("default/inside".to_owned());
+    assert!(!desired.address_requests.contains_key(&inside));
     assert_eq!(desired.services.len(), 2);
 }
 
 #[test]
-fn an_api_server_that_answers_nonsense_takes_nothing_away() {
-    let mut kept = empty();
-    kept.services.take(service("a", json!({}), A));
-    let before = outcome(&mut kept);
-    assert!(kept.services.take(failed(404)), "it is told");
-    assert!(!kept.services.take(failed(404)), "once");
-    // MetalLB's kinds may not be there.
-    assert!(!kept.pools.take(failed(404)));
-    let away = outcome(&mut kept);
-    assert_eq!(away.desired, before.desired);
-    let said = "Service objects cannot be watched: 404 it says 404; the last answer of the API server \
+fn api_errors_and_incomplete_lists_do_not_remove_services() {
+    let mut store = empty_store();
+    store.services.apply_event(service_event("a", json!({}), A));
+    let before = translate_store(&mut store);
+    assert!(
+        store.services.apply_event(list_error(404)),
+        "a new error is reported"
+    );
+    assert!(
+        !store.services.apply_event(list_error(404)),
+        "a repeated error is not"
+    );
+    // The MetalLB CRDs are optional, so a 404 is not an error for them.
+    assert!(!store.pools.apply_event(list_error(404)));
+    let during_outage = translate_store(&mut store);
+    assert_eq!(during_outage.desired, before.desired);
+    let expected = "Service objects cannot be watched: 404 it says 404; the last answer of the API server \
                 stays in force";
-    assert_eq!(away.notes.len(), 1 + before.notes.len());
-    let is_said = away.notes.iter().any(|it| it.what == said);
-    assert!(is_said, "{:?}", away.notes);
-    // Half of a list is none.
-    kept.services.take(Ok(Event::Init));
-    assert_eq!(outcome(&mut kept).desired, before.desired);
-    assert!(kept.services.take(Ok(Event::InitDone)));
-    let back = outcome(&mut kept);
-    assert!(served(&back).is_empty() && back.notes.iter().all(|it| it.what != said));
+    assert_eq!(during_outage.warnings.len(), 1 + before.warnings.len());
+    let is_reported = during_outage
+        .warnings
+        .iter()
+        .any(|warning| warning.message == expected);
+    assert!(is_reported, "{:?}", during_outage.warnings);
+    // An incomplete list does not replace the stored objects.
+    store.services.apply_event(Ok(Event::Init));
+    assert_eq!(translate_store(&mut store).desired, before.desired);
+    assert!(store.services.apply_event(Ok(Event::InitDone)));
+    let recovered = translate_store(&mut store);
+    assert!(
+        service_names(&recovered).is_empty()
+            && recovered
+                .warnings
+                .iter()
+                .all(|warning| warning.message != expected)
+    );
 }
 
 #[test]
-fn it_is_complete_once_each_kind_was_listed_or_is_not_there() {
-    let mut kept = Kept::new(Terms::default());
-    each!(&mut kept, table => { table.take(failed(404)); });
-    assert!(!kept.is_complete());
-    let problems = kept.unreachable().problems;
+fn the_store_is_synced_once_every_kind_is_listed_or_known_to_be_absent() {
+    let mut store = ObjectStore::new(TranslateOptions::default());
+    each!(&mut store, table => { table.apply_event(list_error(404)); });
+    assert!(!store.is_synced());
+    let problems = store.sync_error().problems;
     assert_eq!(problems.len(), 1);
-    // Not of MetalLB's kinds.
-    let what = "Service, EndpointSlice, Node, Namespace, ConfigMap objects cannot be listed: 404 it \
+    // The optional kinds, such as MetalLB's, are not reported.
+    let expected = "Service, EndpointSlice, Node, Namespace, ConfigMap objects cannot be listed: 404 it \
                 says 404";
-    assert_eq!(problems[0].what, what);
-    each!(&mut kept, table => { table.take(Ok(Event::InitDone)); });
-    assert!(kept.is_complete());
+    assert_eq!(problems[0].message, expected);
+    each!(&mut store, table => { table.apply_event(Ok(Event::InitDone)); });
+    assert!(store.is_synced());
 }
 
-/// MetalLB's ConfigMap with one pool.
+/// Returns MetalLB's legacy ConfigMap with one address pool.
 fn config_map(range: &str) -> Value {
     let text =
         format!("address-pools:\n- name: lan\n  protocol: layer2\n  addresses:\n  - {range}\n");
@@ -377,11 +470,11 @@ fn config_map(range: &str) -> Value {
     })
 }
 
-fn legacy(config_map: Value) -> Told<Legacy> {
-    applied_as(config_map, |it: ConfigMap| it.into())
+fn config_map_event(config_map: Value) -> WatchResult<LegacyConfig> {
+    apply_event_with(config_map, |config_map: ConfigMap| config_map.into())
 }
 
-fn pool(name: &str, range: &str) -> Value {
+fn pool_json(name: &str, range: &str) -> Value {
     json!({
         "apiVersion": "metallb.io/v1beta1",
         "kind": "IPAddressPool",
@@ -391,23 +484,29 @@ fn pool(name: &str, range: &str) -> Value {
 }
 
 #[test]
-fn metallbs_config_map_with_a_mistake_counts_as_it_was() {
-    let mut kept = empty();
-    kept.services.take(service("web", json!({}), "192.0.2.1"));
-    kept.legacy.take(legacy(config_map("192.0.2.8-192.0.2.9")));
-    assert_eq!(outcome(&mut kept).desired.pools.len(), 1);
+fn an_invalid_metallb_config_map_falls_back_to_its_last_valid_version() {
+    let mut store = empty_store();
+    store
+        .services
+        .apply_event(service_event("web", json!({}), "192.0.2.1"));
+    store
+        .legacy_configs
+        .apply_event(config_map_event(config_map("192.0.2.8-192.0.2.9")));
+    assert_eq!(translate_store(&mut store).desired.pools.len(), 1);
 
-    // Wrong in itself: as it was.
-    kept.legacy.take(legacy(config_map("192.0.2.9-192.0.2.8")));
-    let loaded = outcome(&mut kept);
-    assert_eq!(served(&loaded), ["default/web:80"]);
+    // The range is reversed, so the last valid version is used.
+    store
+        .legacy_configs
+        .apply_event(config_map_event(config_map("192.0.2.9-192.0.2.8")));
+    let loaded = translate_store(&mut store);
+    assert_eq!(service_names(&loaded), ["default/web:80"]);
     assert_eq!(loaded.desired.pools.len(), 1);
-    let said = loaded.notes.iter().map(ToString::to_string);
-    let said: Vec<_> = said
-        .filter(|it| it.contains("ConfigMap metallb-system/config"))
+    let messages = loaded.warnings.iter().map(ToString::to_string);
+    let messages: Vec<_> = messages
+        .filter(|message| message.contains("ConfigMap metallb-system/config"))
         .collect();
     assert!(
-        !said.is_empty() && !said.concat().contains("conflicts with"),
-        "{said:?}"
+        !messages.is_empty() && !messages.concat().contains("conflicts with"),
+        "{messages:?}"
     );
 }

@@ -1,4 +1,5 @@
-//! Whatever happens to a cluster's slices, it is translated as if there had been nothing before.
+//! Tests that incremental translation gives the same result as a full translation, for any sequence
+//! of changes.
 
 use k8s_openapi::api::{
     core::v1::{Endpoints, Service},
@@ -11,57 +12,58 @@ use serde_json::{Value, json};
 use super::*;
 use crate::{Origin, kubernetes::translate};
 
-fn sourced<T: DeserializeOwned>(value: Value) -> Arc<Sourced<T>> {
-    sourced_as(value, |it| it)
+fn from_json<T: DeserializeOwned>(value: Value) -> Arc<Sourced<T>> {
+    from_json_with(value, |object| object)
 }
 
-fn sourced_as<K: DeserializeOwned, T>(value: Value, keep: fn(K) -> T) -> Arc<Sourced<T>> {
+fn from_json_with<K: DeserializeOwned, T>(value: Value, convert: fn(K) -> T) -> Arc<Sourced<T>> {
     Arc::new(Sourced {
         origin: Origin::Cluster,
-        object: keep(serde_json::from_value(value).expect("an object")),
+        object: convert(serde_json::from_value(value).expect("an object")),
     })
 }
 
-/// A slice of a Service, with endpoints that are one apart.
+/// Parameters for generating an EndpointSlice with consecutive endpoint IPs.
 #[derive(Clone, Debug, PartialEq)]
-struct Sketch {
-    service: u8,
-    first: u8,
-    count: u8,
-    /// What there is to remark on it, or what is wrong with it.
-    quirk: u8,
+struct SliceParams {
+    service_index: u8,
+    first_host: u8,
+    endpoint_count: u8,
+    /// Selects an irregularity: 0 an invalid address, 1 an extra address, 2 another port name, 3
+    /// another port number. Higher values select none.
+    irregularity: u8,
 }
 
-fn slice(name: usize, sketch: &Sketch) -> Arc<Sourced<Slice>> {
-    let address = |n: u8| match sketch.quirk {
+fn build_slice(name: usize, params: &SliceParams) -> Arc<Sourced<CompactSlice>> {
+    let address = |n: u8| match params.irregularity {
         0 => "10.1.1".to_owned(),
         _ => format!("10.1.1.{n}"),
     };
     let endpoint = |n: u8| {
         let mut addresses = vec![address(n)];
-        addresses.extend((sketch.quirk == 1).then(|| address(n + 100)));
+        addresses.extend((params.irregularity == 1).then(|| address(n + 100)));
         json!({"addresses": addresses, "conditions": {"ready": !n.is_multiple_of(3)}, "nodeName": format!("nuc{name}")})
     };
-    let port = match sketch.quirk {
+    let port = match params.irregularity {
         3 => 8081,
         _ => 8080,
     };
-    let endpoints = sketch.first..sketch.first + sketch.count;
+    let endpoints = params.first_host..params.first_host + params.endpoint_count;
     let slice = json!({
         "metadata": {
             "name": format!("s{name}"),
-            "labels": {"kubernetes.io/service-name": format!("web{}", sketch.service)},
+            "labels": {"kubernetes.io/service-name": format!("web{}", params.service_index)},
         },
         "addressType": "IPv4",
-        "ports": [{"name": if sketch.quirk == 2 { "other" } else { "" }, "port": port}],
+        "ports": [{"name": if params.irregularity == 2 { "other" } else { "" }, "port": port}],
         "endpoints": endpoints.map(endpoint).collect::<Vec<_>>(),
     });
-    sourced_as(slice, |it: EndpointSlice| it.into())
+    from_json_with(slice, |slice: EndpointSlice| slice.into())
 }
 
-fn service(n: u8, port: u16, protocol: &str) -> Arc<Sourced<Service>> {
-    // The first two are of one address.
-    sourced(json!({
+fn build_service(n: u8, port: u16, protocol: &str) -> Arc<Sourced<Service>> {
+    // Services 0 and 1 share an external IP.
+    from_json(json!({
         "metadata": {"name": format!("web{n}")},
         "spec": {
             "type": "NodePort",
@@ -71,8 +73,8 @@ fn service(n: u8, port: u16, protocol: &str) -> Arc<Sourced<Service>> {
     }))
 }
 
-fn legacy(n: u8) -> Arc<Sourced<Endpoints>> {
-    sourced(json!({
+fn build_endpoints(n: u8) -> Arc<Sourced<Endpoints>> {
+    from_json(json!({
         "metadata": {"name": format!("web{n}")},
         "subsets": [{"addresses": [{"ip": format!("10.2.2.{n}")}], "ports": [{"port": 8080}]}],
     }))
@@ -80,95 +82,103 @@ fn legacy(n: u8) -> Arc<Sourced<Endpoints>> {
 
 #[derive(Clone, Debug)]
 enum Event {
-    /// A slice is there, or is another.
-    Slice(usize, Sketch),
-    Gone(usize),
-    Port(u8, u16),
-    Legacy(u8),
-    /// It is looked at.
-    Look,
+    /// Creates or replaces the EndpointSlice with this index.
+    PutSlice(usize, SliceParams),
+    DeleteSlice(usize),
+    SetServicePort(u8, u16),
+    ToggleEndpoints(u8),
+    /// Translates the objects and compares the result with a full translation.
+    Translate,
 }
 
-fn event() -> impl Strategy<Value = Event> {
-    let sketch = (0_u8..4, 0_u8..6, 0_u8..4, 0_u8..12);
-    let sketch = sketch.prop_map(|(service, first, count, quirk)| Sketch {
-        service,
-        first,
-        count,
-        quirk,
+fn event_strategy() -> impl Strategy<Value = Event> {
+    let params = (0_u8..4, 0_u8..6, 0_u8..4, 0_u8..12);
+    let params = params.prop_map(|(service, first, count, quirk)| SliceParams {
+        service_index: service,
+        first_host: first,
+        endpoint_count: count,
+        irregularity: quirk,
     });
     prop_oneof![
-        8 => (0_usize..5, sketch).prop_map(|(name, sketch)| Event::Slice(name, sketch)),
-        2 => (0_usize..5).prop_map(Event::Gone),
-        1 => (0_u8..3, 8078_u16..8082).prop_map(|(n, port)| Event::Port(n, port)),
-        1 => (0_u8..3).prop_map(Event::Legacy),
-        8 => Just(Event::Look),
+        8 => (0_usize..5, params).prop_map(|(name, params)| Event::PutSlice(name, params)),
+        2 => (0_usize..5).prop_map(Event::DeleteSlice),
+        1 => (0_u8..3, 8078_u16..8082).prop_map(|(n, port)| Event::SetServicePort(n, port)),
+        1 => (0_u8..3).prop_map(Event::ToggleEndpoints),
+        8 => Just(Event::Translate),
     ]
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
     #[test]
-    fn it_is_what_translating_all_comes_to(events in prop::collection::vec(event(), 1..24)) {
-        let terms = Terms::default();
-        let mut known = Known::default();
+    fn incremental_translation_matches_full_translation(events in prop::collection::vec(event_strategy(), 1..24)) {
+        let options = TranslateOptions::default();
+        let mut cache = TranslationCache::default();
         let mut slices = BTreeMap::new();
-        // Over SCTP the node port is there for endpoints of the same port alone.
+        // An SCTP node port exists only if all endpoints listen on that same port.
         let protocols = ["TCP", "SCTP", "UDP"];
         let mut objects = Objects {
-            services: (0..3).map(|n| service(n, 8080, protocols[usize::from(n)])).collect(),
+            services: (0..3).map(|n| build_service(n, 8080, protocols[usize::from(n)])).collect(),
             ..Objects::default()
         };
         for event in events {
             match event {
-                Event::Slice(name, sketch) => {
-                    slices.insert(name, slice(name, &sketch));
+                Event::PutSlice(name, params) => {
+                    slices.insert(name, build_slice(name, &params));
                 }
-                Event::Gone(name) => {
+                Event::DeleteSlice(name) => {
                     slices.remove(&name);
                 }
-                Event::Port(n, port) => {
+                Event::SetServicePort(n, port) => {
                     let n = usize::from(n);
-                    objects.services[n] = service(n as u8, port, protocols[n]);
+                    objects.services[n] = build_service(n as u8, port, protocols[n]);
                 }
-                Event::Legacy(n) => {
-                    let is_there = objects.endpoints.pop().is_some();
-                    objects.endpoints.extend((!is_there).then(|| legacy(n)));
+                Event::ToggleEndpoints(n) => {
+                    let existed = objects.endpoints.pop().is_some();
+                    objects.endpoints.extend((!existed).then(|| build_endpoints(n)));
                 }
-                Event::Look => {
-                    // Files are in no order of the objects' names.
+                Event::Translate => {
+                    // Objects read from files are not sorted by name.
                     objects.slices = slices.values().rev().cloned().collect();
-                    let anew = translate(objects.clone(), &terms, &mut Known::default());
-                    prop_assert_eq!(translate(objects.clone(), &terms, &mut known), anew);
+                    let full = translate(objects.clone(), &options, &mut TranslationCache::default());
+                    prop_assert_eq!(translate(objects.clone(), &options, &mut cache), full);
                 }
             }
         }
     }
 }
 
-/// Where it always translated everything, the property above would say nothing.
+/// Ensures that the incremental path is used at all. Otherwise the property test above would pass
+/// trivially.
 #[test]
-fn endpoints_alone_are_no_reason_to_look_at_everything() {
-    let of = |service: u8, first: u8| Sketch {
-        service,
-        first,
-        count: 3,
-        quirk: 4,
+fn an_endpoint_change_is_translated_incrementally_but_a_new_slice_is_not() {
+    let params = |service: u8, first: u8| SliceParams {
+        service_index: service,
+        first_host: first,
+        endpoint_count: 3,
+        irregularity: 4,
     };
     let mut objects = Objects {
-        services: (0..3).map(|n| service(n, 80, "TCP")).collect(),
-        slices: (0..3).map(|n| slice(n, &of(n as u8, 0))).collect(),
+        services: (0..3).map(|n| build_service(n, 80, "TCP")).collect(),
+        slices: (0..3)
+            .map(|n| build_slice(n, &params(n as u8, 0)))
+            .collect(),
         ..Objects::default()
     };
-    let (terms, mut known) = (Terms::default(), Known::default());
-    assert!(known.again(&objects, &terms).is_none());
-    // Node ports are of one Service each.
+    let (options, mut cache) = (TranslateOptions::default(), TranslationCache::default());
+    assert!(cache.translate_incrementally(&objects, &options).is_none());
+    // Keep one Service, because all three use the same node port.
     objects.services.truncate(1);
-    let before = translate(objects.clone(), &terms, &mut known).expect("valid");
-    objects.slices[0] = slice(0, &of(0, 2));
-    let after = known.again(&objects, &terms).expect("endpoints alone");
+    let before = translate(objects.clone(), &options, &mut cache).expect("valid");
+    objects.slices[0] = build_slice(0, &params(0, 2));
+    let after = cache
+        .translate_incrementally(&objects, &options)
+        .expect("only endpoints changed");
     assert_ne!(after.desired, before.desired);
     let mut more = objects.clone();
-    more.slices.push(slice(3, &of(0, 5)));
-    assert!(known.again(&more, &terms).is_none(), "another slice");
+    more.slices.push(build_slice(3, &params(0, 5)));
+    assert!(
+        cache.translate_incrementally(&more, &options).is_none(),
+        "a slice was added"
+    );
 }

@@ -1,4 +1,5 @@
-//! The legacy ConfigMap → custom resources, for `naru convert` and for manifests.
+//! Converts MetalLB's legacy ConfigMap into custom resources, for `naru convert` and for loading
+//! manifests.
 
 mod peers;
 
@@ -13,211 +14,224 @@ use super::{
     bgp::{
         BgpAdvertisement, BgpAdvertisementSpec, BgpPeer, Community, CommunityAlias, CommunitySpec,
     },
-    legacy_format::{self, BfdProfile, Written},
-    types::{IpAddressPool, IpAddressPoolSpec, L2Advertisement, L2AdvertisementSpec, Resource},
+    legacy_format::{self, BfdProfile, LegacyConfigText},
+    types::{
+        IpAddressPool, IpAddressPoolSpec, L2Advertisement, L2AdvertisementSpec, MetalLbResource,
+    },
 };
 use crate::{
-    About, Findings, Loaded, Note, Origin, Rejected,
+    Diagnostics, LoadedSource, ObjectReporter, Origin, RejectedSource, Warning,
     documents::{self, Document},
-    object::{Sourced, is_name},
-    rules::Objection,
+    object::{Sourced, is_valid_name},
+    rules::ValidationError,
     yaml,
 };
 
-/// Longest name of an object.
-const LONGEST_NAME: usize = 63;
+/// The maximum length of a generated object name.
+const MAX_NAME_LEN: usize = 63;
 
-/// What a configuration is in the newer form.
+/// The custom resources that are equivalent to a legacy configuration.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Resources {
-    /// `peer1` and so on.
+    /// The BGPPeers, named `peer1`, `peer2` and so on.
     pub(super) peers: Vec<Sourced<BgpPeer>>,
-    /// By the names of the pools.
+    /// The IPAddressPools, named after the legacy pools.
     pub(super) pools: Vec<Sourced<IpAddressPool>>,
-    /// `bgpadvertisement1` and so on.
+    /// The BGPAdvertisements, named `bgpadvertisement1`, `bgpadvertisement2` and so on.
     pub(super) bgp_advertisements: Vec<Sourced<BgpAdvertisement>>,
-    /// `l2advertisement1` and so on.
+    /// The L2Advertisements, named `l2advertisement1`, `l2advertisement2` and so on.
     pub(super) l2_advertisements: Vec<Sourced<L2Advertisement>>,
-    /// By the names of the profiles.
-    pub(super) bfd_profiles: Vec<Sourced<Resource<BfdProfile>>>,
-    /// All communities in one.
+    /// The BFDProfiles, named after the legacy profiles.
+    pub(super) bfd_profiles: Vec<Sourced<MetalLbResource<BfdProfile>>>,
+    /// The Community resources: one for each configuration, with all of its community aliases.
     pub(super) communities: Vec<Sourced<Community>>,
 }
 
-/// A file that was converted.
+/// The result of converting a file with a legacy MetalLB configuration.
 #[derive(Clone, Debug)]
-pub struct Converted {
-    /// The custom resources, a document each.
+pub struct ConvertedFile {
+    /// The custom resources as YAML, one document each.
     pub yaml: String,
-    /// What was left out.
-    pub notes: Vec<Note>,
+    /// Warnings about objects in the input that were skipped.
+    pub warnings: Vec<Warning>,
 }
 
-/// Converts a file's text: ConfigMaps, or the `config` of one alone.
+/// Converts a file that contains legacy ConfigMaps, or only the `config` text of one, into custom
+/// resources.
 ///
 /// # Errors
-/// Everything that is wrong with it, with file and line.
-pub fn file(name: &str, text: &str) -> Result<Converted, Rejected> {
+/// Returns all errors in the input, each with its file and line.
+pub fn convert_file(name: &str, text: &str) -> Result<ConvertedFile, RejectedSource> {
     let file: Arc<str> = Arc::from(name);
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-    let mut findings = Findings::default();
+    let mut diagnostics = Diagnostics::default();
     let mut resources = Resources::default();
-    let mut any = false;
-    for document in &documents::split(text) {
-        for (written, namespace) in written(&file, document, &mut findings) {
-            resources.extend(convert(&written, &namespace, &mut findings));
-            any = true;
+    let mut found_config = false;
+    for document in &documents::split_documents(text) {
+        for (config_text, namespace) in extract_configs(&file, document, &mut diagnostics) {
+            resources.extend(convert_config(&config_text, &namespace, &mut diagnostics));
+            found_config = true;
         }
     }
-    if !any && findings.problems.is_empty() {
-        let what = "it has no MetalLB configuration";
+    if !found_config && diagnostics.problems.is_empty() {
+        let message = "it has no MetalLB configuration";
         let remedy = "give the ConfigMap `config` of MetalLB, or the text in it";
-        findings.problem(&Origin::line(&file, 0), "", what, remedy);
+        diagnostics.add_problem(&Origin::at_line(&file, 0), "", message, remedy);
     }
-    // What the kinds ask for beyond their form: ranges above all. Whether anything
-    // announces them is no matter here.
-    let mut examined = Findings::default();
-    let all = super::Written {
+    // Validate the generated resources, mainly their address ranges. Warnings, such as for a pool
+    // that is not advertised, are discarded.
+    let mut validation = Diagnostics::default();
+    let inputs = super::InputObjects {
         pools: resources.pools.iter().collect(),
-        advertisements: resources.l2_advertisements.iter().collect(),
+        l2_advertisements: resources.l2_advertisements.iter().collect(),
         ..Default::default()
     };
-    super::read(all, &mut examined);
-    findings.problems.extend(examined.problems);
-    let yaml = resources.yaml().unwrap_or_else(|error| {
-        let what = format!("the result cannot be written as YAML: {error}");
-        findings.problem(
-            &Origin::line(&file, 0),
+    super::translate(inputs, &mut validation);
+    diagnostics.problems.extend(validation.problems);
+    let yaml = resources.to_yaml().unwrap_or_else(|error| {
+        let message = format!("the result cannot be written as YAML: {error}");
+        diagnostics.add_problem(
+            &Origin::at_line(&file, 0),
             "",
-            what,
+            message,
             "simplify the configuration",
         );
         String::new()
     });
-    let Loaded { notes, .. } = findings.outcome(Default::default())?;
-    Ok(Converted { yaml, notes })
+    let LoadedSource { warnings, .. } = diagnostics.into_result(Default::default())?;
+    Ok(ConvertedFile { yaml, warnings })
 }
 
-/// The configurations in one document, each with the namespace that its objects shall be in.
-fn written(
+/// Returns the legacy configurations in a YAML document, each with the namespace for its generated
+/// resources.
+fn extract_configs(
     file: &Arc<str>,
     document: &Document<'_>,
-    findings: &mut Findings,
-) -> Vec<(Written, String)> {
-    let raw: Value = match yaml::parse(document.text, document.line) {
+    diagnostics: &mut Diagnostics,
+) -> Vec<(LegacyConfigText, String)> {
+    let raw: Value = match yaml::parse(document.text, document.start_line) {
         Ok(raw) => raw,
         Err(error) => {
-            let origin = Origin::line(file, error.line.unwrap_or(document.content));
-            findings.problem(&origin, "", error.what, "correct the YAML");
+            let origin = Origin::at_line(file, error.line.unwrap_or(document.content_line));
+            diagnostics.add_problem(&origin, "", error.message, "correct the YAML");
             return Vec::new();
         }
     };
     if raw.get("kind").is_none() {
-        let written = Written {
+        let config_text = LegacyConfigText {
             text: document.text.to_owned(),
-            object: "MetalLB's configuration".to_owned(),
+            object_label: "MetalLB's configuration".to_owned(),
             file: Arc::clone(file),
-            line: document.line,
-            line_by_line: true,
+            first_line: document.start_line,
+            lines_match_file: true,
         };
-        return vec![(written, NAMESPACE.to_owned())];
+        return vec![(config_text, NAMESPACE.to_owned())];
     }
-    let mut of =
-        |raw: &Value, text: (&str, u64)| in_object(file, raw, text, document.content, findings);
+    let mut extract = |raw: &Value, text: (&str, u64)| {
+        extract_config_from_object(file, raw, text, document.content_line, diagnostics)
+    };
     match raw.get("items") {
-        // Their lines are lost; all of them are at the List's.
+        // The items' own line numbers are lost, so all are reported at the line of the List.
         Some(Value::Array(items)) => (items.iter())
-            .filter_map(|it| of(it, (&it.to_string(), document.content)))
+            .filter_map(|item| extract(item, (&item.to_string(), document.content_line)))
             .collect(),
-        _ => (of(&raw, (document.text, document.line)).into_iter()).collect(),
+        _ => (extract(&raw, (document.text, document.start_line)).into_iter()).collect(),
     }
 }
 
-/// The configuration in one object, whose text begins on a line and says something from `content` on.
-fn in_object(
+/// Extracts the legacy configuration and its namespace from an object, or warns if the object is
+/// not a ConfigMap. `text` is the object's YAML with its starting line, and `content_line` is the
+/// first line that has content.
+fn extract_config_from_object(
     file: &Arc<str>,
     raw: &Value,
     text: (&str, u64),
-    content: u64,
-    findings: &mut Findings,
-) -> Option<(Written, String)> {
+    content_line: u64,
+    diagnostics: &mut Diagnostics,
+) -> Option<(LegacyConfigText, String)> {
     let kind = raw.get("kind").and_then(Value::as_str).unwrap_or("?");
     let metadata = |key: &str| raw.get("metadata")?.get(key)?.as_str();
     let namespace = metadata("namespace").unwrap_or(NAMESPACE);
     let name = metadata("name").unwrap_or("?");
     if kind != "ConfigMap" {
-        let origin = Origin::line(file, content);
+        let origin = Origin::at_line(file, content_line);
         let object = format!("{kind} {name}");
-        findings.note(&origin, &object, "left out: it is not a ConfigMap");
+        diagnostics.warn(&origin, &object, "left out: it is not a ConfigMap");
         return None;
     }
     let object = format!("{kind} {namespace}/{name}");
-    let written = Written::in_config_map(file, &object, text, findings)?;
-    Some((written, namespace.to_owned()))
+    let config_text = LegacyConfigText::from_config_map(file, &object, text, diagnostics)?;
+    Some((config_text, namespace.to_owned()))
 }
 
-/// Converts a configuration. Ranges are not examined here: that is done for all pools
-/// alike.
-pub(super) fn convert(written: &Written, namespace: &str, findings: &mut Findings) -> Resources {
+/// Converts a legacy configuration into custom resources. Address ranges are validated later,
+/// together with those of all other pools.
+pub(super) fn convert_config(
+    config_text: &LegacyConfigText,
+    namespace: &str,
+    diagnostics: &mut Diagnostics,
+) -> Resources {
     let mut resources = Resources::default();
-    let Some(config) = written.read(findings) else {
+    let Some(config) = config_text.parse(diagnostics) else {
         return resources;
     };
-    let entry = |line| Entry {
-        origin: written.origin(line),
+    let builder_at = |line| ResourceBuilder {
+        origin: config_text.origin_of_line(line),
         namespace,
     };
-    let mut names = BTreeSet::new();
+    let mut profile_names = BTreeSet::new();
     for profile in config.bfd_profiles {
-        let entry = entry(Some(profile.referenced.line()));
-        let about = &mut findings.about(&entry.origin, &written.object);
-        let Some(name) = about.read(name(&profile.value.name)) else {
+        let builder = builder_at(Some(profile.referenced.line()));
+        let reporter = &mut diagnostics.reporter_for(&builder.origin, &config_text.object_label);
+        let Some(name) = reporter.ok_or_report(sanitize_name(&profile.value.name)) else {
             continue;
         };
-        if !names.insert(name.clone()) {
-            let what = format!("two BFD profiles would be called {name}");
-            about.problem(what, "rename one of them");
+        if !profile_names.insert(name.clone()) {
+            let message = format!("two BFD profiles would be called {name}");
+            reporter.add_problem(message, "rename one of them");
         }
-        let profile = entry.object("BFDProfile", &name, profile.value);
+        let profile = builder.build("BFDProfile", &name, profile.value);
         resources.bfd_profiles.push(profile);
     }
     for (i, peer) in (1..).zip(config.peers) {
-        let entry = entry(Some(peer.referenced.line()));
-        let about = &mut findings.about(&entry.origin, &written.object);
+        let builder = builder_at(Some(peer.referenced.line()));
+        let reporter = &mut diagnostics.reporter_for(&builder.origin, &config_text.object_label);
         let name = format!("peer{i}");
-        let spec = peers::spec(&name, peer.value, &names, about);
-        resources.peers.push(entry.object("BGPPeer", &name, spec));
+        let spec = peers::convert_peer(&name, peer.value, &profile_names, reporter);
+        resources.peers.push(builder.build("BGPPeer", &name, spec));
     }
     for pool in config.address_pools {
-        let entry = entry(Some(pool.referenced.line()));
-        let about = &mut findings.about(&entry.origin, &written.object);
-        resources.pool(pool.value, &entry, about);
+        let builder = builder_at(Some(pool.referenced.line()));
+        let reporter = &mut diagnostics.reporter_for(&builder.origin, &config_text.object_label);
+        resources.add_pool(pool.value, &builder, reporter);
     }
     if !config.bgp_communities.is_empty() {
         let aliases = config.bgp_communities.into_iter();
         let aliases = aliases.map(|(name, value)| CommunityAlias { name, value });
         let communities = Some(aliases.collect());
         let spec = CommunitySpec { communities };
-        let community = entry(None).object("Community", "communities", spec);
+        let community = builder_at(None).build("Community", "communities", spec);
         resources.communities.push(community);
     }
     resources
 }
 
-/// Where the objects of one entry come from, and where they shall be.
-struct Entry<'a> {
+/// Builds the custom resources for one entry of the legacy configuration, with that entry's origin
+/// and the target namespace.
+struct ResourceBuilder<'a> {
     origin: Origin,
     namespace: &'a str,
 }
 
-impl Entry<'_> {
-    /// An object as MetalLB's own converter writes it, its empty status included.
-    fn object<S>(&self, kind: &str, name: &str, spec: S) -> Sourced<Resource<S>> {
+impl ResourceBuilder<'_> {
+    /// Builds a resource in the form that MetalLB's own converter produces, including the empty
+    /// status.
+    fn build<S>(&self, kind: &str, name: &str, spec: S) -> Sourced<MetalLbResource<S>> {
         let version = match kind {
             "BGPPeer" => "v1beta2",
             _ => "v1beta1",
         };
-        let object = Resource {
+        let object = MetalLbResource {
             api_version: format!("metallb.io/{version}"),
             kind: kind.to_owned(),
             metadata: ObjectMeta {
@@ -233,63 +247,73 @@ impl Entry<'_> {
     }
 }
 
-/// A name as Kubernetes takes it, made of one that the ConfigMap took.
-fn name(written: &str) -> Result<String, Objection> {
-    let name = written.to_lowercase().replace('_', "-");
-    let name = name.trim_start_matches(|it: char| !it.is_ascii_lowercase());
-    let name: String = name.chars().take(LONGEST_NAME).collect();
+/// Converts a name from the legacy configuration into a valid Kubernetes object name.
+fn sanitize_name(legacy_name: &str) -> Result<String, ValidationError> {
+    let name = legacy_name.to_lowercase().replace('_', "-");
+    let name = name.trim_start_matches(|character: char| !character.is_ascii_lowercase());
+    let name: String = name.chars().take(MAX_NAME_LEN).collect();
     let name = name.trim_end_matches(['-', '.']);
-    if is_name(name) {
+    if is_valid_name(name) {
         return Ok(name.to_owned());
     }
-    let what = format!("`{written}` cannot be turned into a name that Kubernetes accepts");
-    Err(Objection::new(what, "use letters, digits, `-` and `.`"))
+    let message = format!("`{legacy_name}` cannot be turned into a name that Kubernetes accepts");
+    Err(ValidationError::new(
+        message,
+        "use letters, digits, `-` and `.`",
+    ))
 }
 
 // === impl Resources ===
 
 impl Resources {
-    /// Adds a pool and who announces it.
-    fn pool(&mut self, pool: legacy_format::AddressPool, entry: &Entry<'_>, about: &mut About<'_>) {
-        let Some(name) = about.read(name(&pool.name)) else {
+    /// Adds the IPAddressPool for a legacy pool, along with its L2Advertisement or
+    /// BGPAdvertisements.
+    fn add_pool(
+        &mut self,
+        pool: legacy_format::AddressPool,
+        builder: &ResourceBuilder<'_>,
+        reporter: &mut ObjectReporter<'_>,
+    ) {
+        let Some(name) = reporter.ok_or_report(sanitize_name(&pool.name)) else {
             return;
         };
-        let of_pool = Some(vec![name.clone()]);
+        let pool_names = Some(vec![name.clone()]);
         match pool.protocol.as_str() {
             "layer2" if pool.bgp_advertisements.is_empty() => {
                 let spec = L2AdvertisementSpec {
-                    ip_address_pools: of_pool,
+                    ip_address_pools: pool_names,
                     ..L2AdvertisementSpec::default()
                 };
                 let name = format!("l2advertisement{}", self.l2_advertisements.len() + 1);
-                let advertisement = entry.object("L2Advertisement", &name, spec);
+                let advertisement = builder.build("L2Advertisement", &name, spec);
                 self.l2_advertisements.push(advertisement);
             }
-            "layer2" => about.problem(
+            "layer2" => reporter.add_problem(
                 format!("pool {name} has protocol layer2, but also bgp-advertisements"),
                 "remove them, or write `protocol: bgp`",
             ),
             "bgp" => {
-                let mut written = pool.bgp_advertisements;
-                if written.is_empty() {
-                    written.push(legacy_format::Advertisement::default());
+                let mut legacy_advertisements = pool.bgp_advertisements;
+                if legacy_advertisements.is_empty() {
+                    legacy_advertisements.push(legacy_format::Advertisement::default());
                 }
-                for it in written {
+                for legacy in legacy_advertisements {
                     let spec = BgpAdvertisementSpec {
-                        aggregation_length: it.aggregation_length,
-                        aggregation_length_v6: it.aggregation_length_v6,
-                        local_pref: it.localpref.filter(|it| *it != 0),
-                        communities: Some(it.communities).filter(|it| !it.is_empty()),
-                        ip_address_pools: of_pool.clone(),
+                        aggregation_length: legacy.aggregation_length,
+                        aggregation_length_v6: legacy.aggregation_length_v6,
+                        local_pref: legacy.localpref.filter(|local_pref| *local_pref != 0),
+                        communities: Some(legacy.communities)
+                            .filter(|communities| !communities.is_empty()),
+                        ip_address_pools: pool_names.clone(),
                         ..BgpAdvertisementSpec::default()
                     };
                     let name = format!("bgpadvertisement{}", self.bgp_advertisements.len() + 1);
-                    let advertisement = entry.object("BGPAdvertisement", &name, spec);
+                    let advertisement = builder.build("BGPAdvertisement", &name, spec);
                     self.bgp_advertisements.push(advertisement);
                 }
             }
-            other => about.problem(
-                format!("pool {name}: protocol `{other}` does not exist"),
+            protocol => reporter.add_problem(
+                format!("pool {name}: protocol `{protocol}` does not exist"),
                 "write layer2 or bgp",
             ),
         }
@@ -299,7 +323,7 @@ impl Resources {
             avoid_buggy_ips: pool.avoid_buggy_ips.filter(|avoid| *avoid),
             service_allocation: None,
         };
-        let mut pool = entry.object("IPAddressPool", &name, spec);
+        let mut pool = builder.build("IPAddressPool", &name, spec);
         pool.object.status = Some(json!({
             "assignedIPv4": 0, "assignedIPv6": 0, "availableIPv4": 0, "availableIPv6": 0,
         }));
@@ -315,32 +339,32 @@ impl Resources {
         self.communities.extend(more.communities);
     }
 
-    /// The objects as YAML documents, without the fields that nobody has set.
-    fn yaml(&self) -> io::Result<String> {
-        fn written<T: Serialize>(objects: &[Sourced<T>]) -> io::Result<Vec<Value>> {
-            let objects = objects.iter().map(|it| {
-                let mut value = serde_json::to_value(&it.object)?;
-                drop_unset(&mut value);
+    /// Serializes the resources as YAML documents, omitting unset fields.
+    fn to_yaml(&self) -> io::Result<String> {
+        fn to_json_values<T: Serialize>(objects: &[Sourced<T>]) -> io::Result<Vec<Value>> {
+            let objects = objects.iter().map(|resource| {
+                let mut value = serde_json::to_value(&resource.object)?;
+                remove_null_fields(&mut value);
                 Ok(value)
             });
             objects.collect()
         }
         let documents = [
-            written(&self.peers)?,
-            written(&self.pools)?,
-            written(&self.bgp_advertisements)?,
-            written(&self.l2_advertisements)?,
-            written(&self.bfd_profiles)?,
-            written(&self.communities)?,
+            to_json_values(&self.peers)?,
+            to_json_values(&self.pools)?,
+            to_json_values(&self.bgp_advertisements)?,
+            to_json_values(&self.l2_advertisements)?,
+            to_json_values(&self.bfd_profiles)?,
+            to_json_values(&self.communities)?,
         ];
         serde_saphyr::to_string_multiple(&documents.concat()).map_err(io::Error::other)
     }
 }
 
-fn drop_unset(value: &mut Value) {
+fn remove_null_fields(value: &mut Value) {
     if let Value::Object(fields) = value {
-        fields.retain(|_, it| !it.is_null());
-        fields.values_mut().for_each(drop_unset);
+        fields.retain(|_, field| !field.is_null());
+        fields.values_mut().for_each(remove_null_fields);
     }
 }
 

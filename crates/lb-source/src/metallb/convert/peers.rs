@@ -1,4 +1,4 @@
-//! `peers` → BGPPeers.
+//! Converts the `peers` of the legacy configuration into BGPPeer specs.
 
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
@@ -7,34 +7,39 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::{LabelSelector, LabelSelectorRequirement},
 };
 
-use super::name;
+use super::sanitize_name;
 use crate::{
-    About,
+    ObjectReporter,
     metallb::{
         bgp::BgpPeerSpec,
-        bgp_config::seconds,
+        bgp_config::parse_go_duration,
         legacy_format::{NodeSelector, Peer},
     },
 };
 
-/// How long a peer may be silent unless said.
-const HOLD: Duration = Duration::from_secs(90);
-/// The shortest that BGP knows, but for never (RFC 4271 section 4.2).
-const SHORTEST_HOLD: Duration = Duration::from_secs(3);
+/// The default BGP hold time.
+const DEFAULT_HOLD_TIME: Duration = Duration::from_secs(90);
+/// The minimum BGP hold time other than zero, which disables the timer (RFC 4271 section 4.2).
+const MIN_HOLD_TIME: Duration = Duration::from_secs(3);
 
-/// The peer of this name; `profiles` are those that it may name.
-pub(super) fn spec(
-    of_peer: &str,
+/// Validates a legacy peer and converts it into a BGPPeer spec. `profiles` holds the names of the
+/// existing BFD profiles.
+pub(super) fn convert_peer(
+    peer_name: &str,
     peer: Peer,
     profiles: &BTreeSet<String>,
-    about: &mut About<'_>,
+    reporter: &mut ObjectReporter<'_>,
 ) -> BgpPeerSpec {
     let bfd_profile = peer.bfd_profile.as_ref();
-    let bfd_profile = bfd_profile.and_then(|it| about.read(name(it)));
-    let mut problem = |what, remedy: &str| about.problem(format!("{of_peer}: {what}"), remedy);
-    if let Some(profile) = bfd_profile.as_ref().filter(|it| !profiles.contains(*it)) {
-        let what = format!("bfd-profile {profile} does not exist");
-        problem(what, "name one of bfd-profiles");
+    let bfd_profile = bfd_profile.and_then(|profile| reporter.ok_or_report(sanitize_name(profile)));
+    let mut report_error =
+        |message, remedy: &str| reporter.add_problem(format!("{peer_name}: {message}"), remedy);
+    if let Some(profile) = bfd_profile
+        .as_ref()
+        .filter(|profile| !profiles.contains(*profile))
+    {
+        let message = format!("bfd-profile {profile} does not exist");
+        report_error(message, "name one of bfd-profiles");
     }
     let addresses = [
         ("peer-address", Some(&peer.peer_address)),
@@ -42,36 +47,37 @@ pub(super) fn spec(
         ("router-id", peer.router_id.as_ref()),
     ];
     for (field, address) in addresses {
-        if let Some(text) = address.filter(|it| it.parse::<IpAddr>().is_err()) {
-            let what = format!("{field} `{text}` is not an IP address");
-            problem(what, "write it as 192.168.56.1");
+        if let Some(text) = address.filter(|text| text.parse::<IpAddr>().is_err()) {
+            let message = format!("{field} `{text}` is not an IP address");
+            report_error(message, "write it as 192.168.56.1");
         }
     }
-    let mut time = |field: &str, text: Option<&String>| {
-        let time = seconds(text?);
-        if time.is_none() {
-            let what = format!("{field}: `{}` is not a duration", text?);
-            problem(what, "write it as 90s or 1m30s");
+    let mut parse_timer = |field: &str, text: Option<&String>| {
+        let duration = parse_go_duration(text?);
+        if duration.is_none() {
+            let message = format!("{field}: `{}` is not a duration", text?);
+            report_error(message, "write it as 90s or 1m30s");
         }
-        time
+        duration
     };
-    let hold = time("hold-time", peer.hold_time.as_ref()).unwrap_or(HOLD);
-    let keepalive = time("keepalive-time", peer.keepalive_time.as_ref());
-    if !hold.is_zero() && hold < SHORTEST_HOLD {
-        let what = format!("hold-time {} is too short", spelt(hold));
-        problem(what, "write 0s for no limit, or at least 3s");
+    let hold = parse_timer("hold-time", peer.hold_time.as_ref()).unwrap_or(DEFAULT_HOLD_TIME);
+    let keepalive = parse_timer("keepalive-time", peer.keepalive_time.as_ref());
+    if !hold.is_zero() && hold < MIN_HOLD_TIME {
+        let message = format!("hold-time {} is too short", format_go_duration(hold));
+        report_error(message, "write 0s for no limit, or at least 3s");
     }
-    let node_selectors = peer.node_selectors.into_iter().map(selector);
+    let node_selectors = peer.node_selectors.into_iter().map(convert_node_selector);
     BgpPeerSpec {
         my_asn: peer.my_asn,
         peer_asn: Some(peer.peer_asn),
         peer_address: Some(peer.peer_address),
         source_address: peer.source_address,
-        peer_port: peer.peer_port.filter(|it| *it != 0),
-        hold_time: Some(spelt(hold)),
-        keepalive_time: keepalive.map(spelt),
+        peer_port: peer.peer_port.filter(|port| *port != 0),
+        hold_time: Some(format_go_duration(hold)),
+        keepalive_time: keepalive.map(format_go_duration),
         router_id: peer.router_id,
-        node_selectors: Some(node_selectors.collect()).filter(|it: &Vec<_>| !it.is_empty()),
+        node_selectors: Some(node_selectors.collect())
+            .filter(|selectors: &Vec<_>| !selectors.is_empty()),
         password: peer.password,
         password_secret: Some(SecretReference::default()),
         bfd_profile,
@@ -80,25 +86,29 @@ pub(super) fn spec(
     }
 }
 
-fn selector(written: NodeSelector) -> LabelSelector {
-    let expressions = written.match_expressions.into_iter();
+fn convert_node_selector(legacy: NodeSelector) -> LabelSelector {
+    let expressions = legacy.match_expressions.into_iter();
     let expressions: Vec<_> = expressions
-        .map(|it| LabelSelectorRequirement {
-            key: it.key,
-            operator: it.operator,
-            values: Some(it.values).filter(|it| !it.is_empty()),
+        .map(|requirement| LabelSelectorRequirement {
+            key: requirement.key,
+            operator: requirement.operator,
+            values: Some(requirement.values).filter(|values| !values.is_empty()),
         })
         .collect();
     LabelSelector {
-        match_labels: Some(written.match_labels).filter(|it| !it.is_empty()),
-        match_expressions: Some(expressions).filter(|it| !it.is_empty()),
+        match_labels: Some(legacy.match_labels).filter(|labels| !labels.is_empty()),
+        match_expressions: Some(expressions).filter(|expressions| !expressions.is_empty()),
     }
 }
 
-/// A span of whole seconds as Go writes it: `1m30s`.
-fn spelt(span: Duration) -> String {
-    let all = span.as_secs();
-    let (hours, minutes, seconds) = (all / 3_600, all / 60 % 60, all % 60);
+/// Formats a duration in whole seconds as Go does, such as `1m30s`.
+fn format_go_duration(duration: Duration) -> String {
+    let total_seconds = duration.as_secs();
+    let (hours, minutes, seconds) = (
+        total_seconds / 3_600,
+        total_seconds / 60 % 60,
+        total_seconds % 60,
+    );
     match (hours, minutes) {
         (0, 0) => format!("{seconds}s"),
         (0, _) => format!("{minutes}m{seconds}s"),
@@ -111,8 +121,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spans_are_read_and_written_as_go_does() {
-        let says = |text: &str| seconds(text).map_or("nothing".to_owned(), spelt);
+    fn durations_are_parsed_and_formatted_in_go_syntax() {
+        let round_trip =
+            |text: &str| parse_go_duration(text).map_or("nothing".to_owned(), format_go_duration);
         for (text, expected) in [
             ("90s", "1m30s"),
             ("120s", "2m0s"),
@@ -126,7 +137,7 @@ mod tests {
             ("-3s", "nothing"),
             ("", "nothing"),
         ] {
-            assert_eq!(says(text), expected, "{text}");
+            assert_eq!(round_trip(text), expected, "{text}");
         }
     }
 }

@@ -1,7 +1,7 @@
 use serde_json::{Value, json};
 
-use super::file;
-use crate::cases::cases;
+use super::convert_file;
+use crate::cases::parse_cases;
 
 const CONFIG: &str = "\
 peers:
@@ -49,17 +49,18 @@ bfd-profiles:
   passive-mode: true
 ";
 
-/// The documents of a text that converts.
-fn documents(text: &str) -> Vec<Value> {
-    let converted = file("config.yaml", text).unwrap_or_else(|error| panic!("{error}"));
+/// Converts a valid legacy configuration and returns the resulting YAML documents.
+fn convert_to_documents(text: &str) -> Vec<Value> {
+    let converted = convert_file("config.yaml", text).unwrap_or_else(|error| panic!("{error}"));
     let documents = converted.yaml.split("---\n");
-    let parse = |it| serde_saphyr::from_str(it).expect("YAML");
+    let parse = |document| serde_saphyr::from_str(document).expect("YAML");
     documents.map(parse).collect()
 }
 
-/// What it is to become: version, kind, name and spec of each object.
-fn expected() -> Vec<Value> {
-    let objects = cases(
+/// Returns the resources that `CONFIG` must convert to. The table lists version, kind, name and
+/// spec.
+fn expected_resources() -> Vec<Value> {
+    let objects = parse_cases(
         "v1beta2 | BGPPeer | peer1 | myASN: 64600, peerASN: 64601, peerAddress: 172.30.0.1, \
          holdTime: 1m30s, passwordSecret: {}
         v1beta2 | BGPPeer | peer2 | myASN: 64600, peerASN: 64601, peerAddress: 172.30.0.2, \
@@ -98,9 +99,9 @@ fn expected() -> Vec<Value> {
     objects.map(object).collect()
 }
 
-/// The text within a ConfigMap.
-fn config_map(config: &str) -> String {
-    let indented: String = config.lines().map(|it| format!("    {it}\n")).collect();
+/// Wraps a legacy configuration text in a ConfigMap manifest.
+fn wrap_in_config_map(config: &str) -> String {
+    let indented: String = config.lines().map(|line| format!("    {line}\n")).collect();
     format!(
         "apiVersion: v1\nkind: ConfigMap\nmetadata:\n  namespace: metallb-system\n  name: config\n\
          data:\n  config: |\n{indented}"
@@ -108,35 +109,44 @@ fn config_map(config: &str) -> String {
 }
 
 #[test]
-fn all_sections_are_converted_from_a_config_map_and_from_its_text_alone() {
-    assert_eq!(documents(CONFIG), expected());
-    assert_eq!(documents(&config_map(CONFIG)), expected());
-    // As `kubectl get -o json` prints it.
+fn all_sections_are_converted_from_a_config_map_or_from_bare_config_text() {
+    assert_eq!(convert_to_documents(CONFIG), expected_resources());
+    assert_eq!(
+        convert_to_documents(&wrap_in_config_map(CONFIG)),
+        expected_resources()
+    );
+    // The ConfigMap in the form that `kubectl get -o json` prints.
     let json = json!({
         "apiVersion": "v1", "kind": "ConfigMap", "data": {"config": CONFIG},
         "metadata": {"name": "config", "namespace": "metallb-system"},
     });
-    assert_eq!(documents(&json.to_string()), expected());
+    assert_eq!(
+        convert_to_documents(&json.to_string()),
+        expected_resources()
+    );
 }
 
 #[test]
-fn what_is_converted_is_read_as_the_same_pools() {
-    let text = file("config.yaml", CONFIG).expect("converts").yaml;
-    let of = |text: &str| {
+fn converted_resources_load_as_the_same_pools_as_the_config_map() {
+    let text = convert_file("config.yaml", CONFIG).expect("converts").yaml;
+    let load = |text: &str| {
         let loaded = crate::manifest::parse("x.yaml", text).expect("valid");
-        (loaded.desired.pools, loaded.desired.advertisements)
+        (loaded.desired.pools, loaded.desired.l2_advertisements)
     };
-    assert_eq!(of(&text), of(&config_map(CONFIG)));
+    assert_eq!(load(&text), load(&wrap_in_config_map(CONFIG)));
 }
 
 #[test]
-fn objects_are_where_the_config_map_is_and_other_kinds_are_left_out() {
-    let text = config_map("address-pools: [{name: a, protocol: layer2, addresses: [10.0.0.0/8]}]")
-        .replace("namespace: metallb-system", "namespace: lan");
+fn resources_inherit_the_config_map_namespace_and_other_kinds_are_skipped() {
+    let text =
+        wrap_in_config_map("address-pools: [{name: a, protocol: layer2, addresses: [10.0.0.0/8]}]")
+            .replace("namespace: metallb-system", "namespace: lan");
     let text = format!("apiVersion: v1\nkind: Namespace\nmetadata: {{name: lan}}\n---\n{text}");
-    let documents = documents(&text);
+    let documents = convert_to_documents(&text);
     assert_eq!(documents[0]["metadata"]["namespace"], "lan");
-    let notes = file("config.yaml", &text).expect("converts").notes;
+    let notes = convert_file("config.yaml", &text)
+        .expect("converts")
+        .warnings;
     assert_eq!(
         notes[0].to_string(),
         "config.yaml:1: Namespace lan: left out: it is not a ConfigMap"
@@ -144,16 +154,16 @@ fn objects_are_where_the_config_map_is_and_other_kinds_are_left_out() {
 }
 
 #[test]
-fn long_names_are_cut_and_nothing_is_lost_to_yaml() {
+fn long_names_are_truncated_and_ambiguous_yaml_strings_are_quoted() {
     let long = "a-".repeat(40);
     let text = format!(
         "address-pools: [{{name: {long}, protocol: layer2, addresses: [10.0.0.0/8]}}]\n\
          bgp-communities: {{'on': '1:2', 'null': 'yes'}}\n"
     );
-    let documents = documents(&text);
+    let documents = convert_to_documents(&text);
     let name = documents[0]["metadata"]["name"].as_str().expect("a name");
     assert_eq!(name.len(), 63);
-    let yaml = file("config.yaml", &text).expect("converts").yaml;
+    let yaml = convert_file("config.yaml", &text).expect("converts").yaml;
     for word in ["\"on\"", "\"yes\"", "\"null\"", "1:2"] {
         let single = word.replace('"', "'");
         assert!(
@@ -164,14 +174,14 @@ fn long_names_are_cut_and_nothing_is_lost_to_yaml() {
 }
 
 #[test]
-fn every_mistake_is_told_with_its_line_in_the_file() {
-    let says = |text: &str| {
-        let error = file("config.yaml", text).expect_err("refused");
+fn every_error_is_reported_with_its_line_in_the_file() {
+    let error_for = |text: &str| {
+        let error = convert_file("config.yaml", text).expect_err("the configuration is invalid");
         error.to_string()
     };
     let pool = "address-pools:\n- name: a\n  protocol: layer2\n  addresses: [10.0.0.0/8]\n  \
                 bgp-advertisements: []\n";
-    for [old, new, line, what] in cases(
+    for [old, new, line, expected_message] in parse_cases(
         "layer2 | layer3 | 2 | pool a: protocol `layer3` does not exist; write layer2 or bgp
         name: a | name: '12' | 2 | `12` cannot be turned into a name that Kubernetes accepts; use
         10.0.0.0/8 | 10.0.0.0/99 | 2 | spec.addresses: `10.0.0.0/99` is neither a network
@@ -181,43 +191,53 @@ fn every_mistake_is_told_with_its_line_in_the_file() {
         : [] | : [{localpref: 1}] | 2 | pool a has protocol layer2, but also bgp-advertisements; remove them",
     ) {
         let text = pool.replace(old, new);
-        let (bare, mapped) = (says(&text), says(&config_map(&text)));
-        assert!(bare.contains(what), "{bare}");
-        assert!(bare.starts_with(&format!("config.yaml:{line}: ")), "{bare}");
-        // Seven lines of the ConfigMap stand before its text.
+        let (bare_error, config_map_error) = (error_for(&text), error_for(&wrap_in_config_map(&text)));
+        assert!(bare_error.contains(expected_message), "{bare_error}");
+        assert!(bare_error.starts_with(&format!("config.yaml:{line}: ")), "{bare_error}");
+        // The ConfigMap has seven lines before the configuration text.
         let line = line.parse::<u8>().expect("a line") + 7;
         assert!(
-            mapped.starts_with(&format!("config.yaml:{line}: ")),
-            "{mapped}"
+            config_map_error.starts_with(&format!("config.yaml:{line}: ")),
+            "{config_map_error}"
         );
     }
     let peer = "peers:\n- {my-asn: 1, peer-asn: 1, peer-address: 10.0.0.1}\n- my-asn: 1\n  \
                 peer-asn: 1\n  peer-address: 10.0.0.2\n";
-    for [more, what] in cases(
+    for [extra_field, expected_message] in parse_cases(
         "hold-time: 90 | hold-time: `90` is not a duration; write it as 90s
         hold-time: 2s | hold-time 2s is too short; write 0s for no limit, or at least 3s
         router-id: nuc01 | router-id `nuc01` is not an IP address; write it as
         bfd-profile: none | bfd-profile none does not exist; name one of bfd-profiles",
     ) {
-        let text = says(&format!("{peer}  {more}\n"));
+        let text = error_for(&format!("{peer}  {extra_field}\n"));
         assert!(text.starts_with("config.yaml:3: "), "{text}");
-        assert!(text.contains(&format!("peer2: {what}")), "{text}");
+        assert!(
+            text.contains(&format!("peer2: {expected_message}")),
+            "{text}"
+        );
     }
-    let nothing = "it has no MetalLB configuration";
-    assert!(says("").contains(nothing));
-    assert!(says("apiVersion: v1\nkind: Namespace\nmetadata: {name: lan}\n").contains(nothing));
+    let no_config = "it has no MetalLB configuration";
+    assert!(error_for("").contains(no_config));
     assert!(
-        says(&config_map("").replace("config: |", "other: |")).contains("data.config is missing")
+        error_for("apiVersion: v1\nkind: Namespace\nmetadata: {name: lan}\n").contains(no_config)
     );
-    assert!(says("just text").starts_with("config.yaml:1: "));
+    assert!(
+        error_for(&wrap_in_config_map("").replace("config: |", "other: |"))
+            .contains("data.config is missing")
+    );
+    assert!(error_for("just text").starts_with("config.yaml:1: "));
 }
 
 #[test]
-fn a_password_is_in_no_message() {
+fn error_messages_never_contain_the_password() {
     let text = "peers:\n- my-asn: 1\n  peer-asn: one\n  password: hunter2\n  peer-address: x\n";
-    let error = file("config.yaml", text).expect_err("refused").to_string();
+    let error = convert_file("config.yaml", text)
+        .expect_err("refused")
+        .to_string();
     assert!(!error.contains("hunter2"), "{error}");
     let text = "peers:\n- my-asn: 1\n  password: {a: hunter2}\n";
-    let error = file("config.yaml", text).expect_err("refused").to_string();
+    let error = convert_file("config.yaml", text)
+        .expect_err("refused")
+        .to_string();
     assert!(!error.contains("hunter2"), "{error}");
 }

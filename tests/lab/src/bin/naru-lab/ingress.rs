@@ -1,8 +1,8 @@
-//! An ingress controller: nginx, configured by what Ingress objects ask for.
+//! A minimal ingress controller that configures nginx from Ingress objects.
 //!
-//! Hosts, paths, TLS, and plain TCP by the ConfigMap that `--tcp-services-configmap` names, as
-//! ingress-nginx has it. Requests go to the cluster IP of the Service that an Ingress names, as
-//! with its `service-upstream`: they are balanced once more.
+//! Like ingress-nginx, it supports hosts, paths, TLS, and TCP proxying from the ConfigMap that
+//! `--tcp-services-configmap` names. Requests are proxied to the backend Service's cluster IP, as
+//! with the `service-upstream` annotation, so they are load-balanced a second time.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,175 +31,197 @@ use tokio::{
     time::sleep,
 };
 
-/// The argument that names a ConfigMap, `namespace/name`.
-const TCP: &str = "--tcp-services-configmap=";
-/// How often the objects are looked at.
-const LOOK: Duration = Duration::from_millis(300);
-/// How long it goes on after it was asked to end: balancers hear of the end a moment later.
-const GRACE: Duration = Duration::from_secs(2);
-/// The module for plain TCP, where Debian has it.
-const STREAM: &str = "/usr/lib/nginx/modules/ngx_stream_module.so";
-/// Where its files are.
-const DIR: &str = "/run";
+/// The command-line flag that names the ConfigMap of TCP services as `namespace/name`.
+const TCP_SERVICES_FLAG: &str = "--tcp-services-configmap=";
+/// The interval at which the Ingress objects are listed again.
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// Time for which nginx keeps serving after SIGTERM, so that load balancers can remove the endpoint
+/// first.
+const TERMINATION_GRACE: Duration = Duration::from_secs(2);
+/// Path of nginx's stream module on Debian, which proxies TCP.
+const STREAM_MODULE: &str = "/usr/lib/nginx/modules/ngx_stream_module.so";
+/// The directory for the generated configuration, certificates and PID file.
+const RUN_DIR: &str = "/run";
 
-/// Arguments of ingress-nginx, of which most change nothing here.
+/// The command-line arguments of ingress-nginx. All except `--tcp-services-configmap` are ignored.
 #[derive(clap::Args)]
 pub(crate) struct Args {
     #[arg(last = true)]
-    all: Vec<String>,
+    nginx_args: Vec<String>,
 }
 
-/// The configuration.
+/// The state of the ingress controller between two polls.
 #[derive(Debug)]
-struct Ingresses {
-    /// The ConfigMap of plain TCP, by its namespace and name.
-    tcp: Option<(String, String)>,
-    written: String,
+struct IngressController {
+    /// The namespace and name of the ConfigMap of TCP services.
+    tcp_services_config_map: Option<(String, String)>,
+    last_written_config: String,
 }
 
-/// Serves until it is asked to end.
+/// Runs nginx and keeps its configuration up to date until SIGTERM.
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn run(args: Args) -> Result<()> {
-    let named = args.all.iter().find_map(|it| it.strip_prefix(TCP));
-    let named = named.and_then(|it| it.split_once('/'));
-    let mut ingresses = Ingresses {
-        tcp: named.map(|(namespace, name)| (namespace.to_owned(), name.to_owned())),
-        written: String::new(),
+    let config_map = args
+        .nginx_args
+        .iter()
+        .find_map(|arg| arg.strip_prefix(TCP_SERVICES_FLAG));
+    let config_map = config_map.and_then(|value| value.split_once('/'));
+    let mut controller = IngressController {
+        tcp_services_config_map: config_map
+            .map(|(namespace, name)| (namespace.to_owned(), name.to_owned())),
+        last_written_config: String::new(),
     };
-    ingresses.write(&Wanted::default())?;
+    controller.write_config_if_changed(&DesiredConfig::default())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let client = Client::try_default().await?;
     let mut nginx = Command::new("nginx");
-    nginx.args(["-e", "stderr", "-c"]).arg(config());
+    nginx.args(["-e", "stderr", "-c"]).arg(nginx_config_path());
     let mut nginx = nginx.spawn().context("nginx")?;
     let pid = Pid::from_raw(i32::try_from(nginx.id())?);
     tokio::select! {
-        () = ingresses.keep(&client, pid) => {}
+        () = controller.reconcile_forever(&client, pid) => {}
         _ = terminate.recv() => {}
     }
-    sleep(GRACE).await;
-    // It finishes what it has begun.
+    sleep(TERMINATION_GRACE).await;
+    // SIGQUIT makes nginx finish its open requests before it exits.
     kill(pid, Signal::SIGQUIT)?;
     nginx.wait()?;
     Ok(())
 }
 
-fn config() -> PathBuf {
-    Path::new(DIR).join("ingress.conf")
+fn nginx_config_path() -> PathBuf {
+    Path::new(RUN_DIR).join("ingress.conf")
 }
 
-/// All that a configuration is made of.
+/// The inputs from which the nginx configuration is rendered.
 #[derive(Default)]
-struct Wanted {
-    /// Locations by host; none: any.
-    hosts: BTreeMap<Option<String>, Vec<String>>,
-    /// The certificate's file of each host that has one.
+struct DesiredConfig {
+    /// The nginx `location` blocks for each host name. The key `None` matches any host.
+    locations_by_host: BTreeMap<Option<String>, Vec<String>>,
+    /// The path of the TLS certificate file for each host name that has one.
     certificates: BTreeMap<String, PathBuf>,
-    /// Where plain TCP goes, by port.
-    tcp: BTreeMap<u16, String>,
+    /// The backend `address:port` for each proxied TCP port.
+    tcp_backends: BTreeMap<u16, String>,
 }
 
-impl Ingresses {
-    /// Keeps the configuration of a running nginx in step with the objects.
-    async fn keep(&mut self, client: &Client, nginx: Pid) {
+impl IngressController {
+    /// Polls the API server forever, and reloads nginx whenever its configuration changes.
+    async fn reconcile_forever(&mut self, client: &Client, nginx: Pid) {
         loop {
-            let written = match self.read(client).await {
-                Ok(wanted) => self.write(&wanted),
+            let written = match self.fetch_desired_config(client).await {
+                Ok(desired) => self.write_config_if_changed(&desired),
                 Err(error) => Err(error),
             };
-            let done = written.and_then(|changed| match changed {
+            let result = written.and_then(|changed| match changed {
                 true => Ok(kill(nginx, Signal::SIGHUP)?),
                 false => Ok(()),
             });
-            if let Err(error) = done {
+            if let Err(error) = result {
                 eprintln!("{error:#}");
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    async fn read(&self, client: &Client) -> Result<Wanted> {
-        let mut wanted = Wanted::default();
+    async fn fetch_desired_config(&self, client: &Client) -> Result<DesiredConfig> {
+        let mut desired = DesiredConfig::default();
         let api: Api<Ingress> = Api::all(client.clone());
-        let all = api.list(&ListParams::default()).await?;
-        for ingress in all {
+        let ingresses = api.list(&ListParams::default()).await?;
+        for ingress in ingresses {
             let namespace = ingress.metadata.namespace.unwrap_or_default();
             let spec = ingress.spec.unwrap_or_default();
             for tls in spec.tls.iter().flatten() {
                 let secret = tls.secret_name.as_deref().unwrap_or_default();
-                let file = self.certificate(client, &namespace, secret).await?;
+                let file = self.write_certificate(client, &namespace, secret).await?;
                 let hosts = tls.hosts.iter().flatten().cloned();
-                wanted
+                desired
                     .certificates
-                    .extend(hosts.map(|it| (it, file.clone())));
+                    .extend(hosts.map(|host| (host, file.clone())));
             }
             for rule in spec.rules.into_iter().flatten() {
-                let locations = wanted.hosts.entry(rule.host).or_default();
-                for path in rule.http.into_iter().flat_map(|it| it.paths) {
-                    let Some(of) = &path.backend.service else {
+                let locations = desired.locations_by_host.entry(rule.host).or_default();
+                for path in rule.http.into_iter().flat_map(|http| http.paths) {
+                    let Some(service) = &path.backend.service else {
                         continue;
                     };
-                    let backend = backend(client, &namespace, of).await?;
-                    locations.extend(location(&path, &backend));
+                    let backend = resolve_ingress_backend(client, &namespace, service).await?;
+                    locations.extend(render_locations(&path, &backend));
                 }
             }
         }
-        if let Some((namespace, name)) = &self.tcp {
+        if let Some((namespace, name)) = &self.tcp_services_config_map {
             let api: Api<ConfigMap> = Api::namespaced(client.clone(), namespace);
-            let found = only(&api, name).await?;
-            for (port, of) in found.and_then(|it| it.data).unwrap_or_default() {
+            let found = list_by_name(&api, name).await?;
+            for (port, target) in found
+                .and_then(|config_map| config_map.data)
+                .unwrap_or_default()
+            {
                 let port = port
                     .parse()
-                    .with_context(|| format!("{TCP}: port {port}"))?;
-                wanted.tcp.insert(port, stream(client, &of).await?);
+                    .with_context(|| format!("{TCP_SERVICES_FLAG}: port {port}"))?;
+                desired
+                    .tcp_backends
+                    .insert(port, resolve_tcp_backend(client, &target).await?);
             }
         }
-        Ok(wanted)
+        Ok(desired)
     }
 
-    /// Writes a certificate with its key into one file, as nginx may have it.
-    async fn certificate(&self, client: &Client, namespace: &str, name: &str) -> Result<PathBuf> {
+    /// Writes the certificate and key of a TLS Secret into one PEM file for nginx, and returns the
+    /// file's path.
+    async fn write_certificate(
+        &self,
+        client: &Client,
+        namespace: &str,
+        name: &str,
+    ) -> Result<PathBuf> {
         let api: Api<Secret> = Api::namespaced(client.clone(), namespace);
-        let data = only(&api, name).await?.and_then(|it| it.data);
+        let data = list_by_name(&api, name)
+            .await?
+            .and_then(|secret| secret.data);
         let data = data.unwrap_or_default();
-        let mut both = Vec::new();
+        let mut combined_pem = Vec::new();
         for key in ["tls.crt", "tls.key"] {
             let ByteString(pem) = data
                 .get(key)
                 .with_context(|| format!("Secret {namespace}/{name} has no {key}"))?;
-            both.extend_from_slice(pem);
+            combined_pem.extend_from_slice(pem);
         }
-        let file = Path::new(DIR).join(format!("{namespace}.{name}.pem"));
-        fs::write(&file, both)?;
+        let file = Path::new(RUN_DIR).join(format!("{namespace}.{name}.pem"));
+        fs::write(&file, combined_pem)?;
         Ok(file)
     }
 
-    /// Writes it where it is another one; says whether it was.
-    fn write(&mut self, wanted: &Wanted) -> Result<bool> {
-        let text = render(wanted);
-        if text == self.written {
+    /// Writes the nginx configuration if it differs from the last one written. Returns whether it
+    /// changed.
+    fn write_config_if_changed(&mut self, desired: &DesiredConfig) -> Result<bool> {
+        let text = render_nginx_config(desired);
+        if text == self.last_written_config {
             return Ok(false);
         }
-        fs::write(config(), &text).context("the configuration")?;
-        self.written = text;
+        fs::write(nginx_config_path(), &text).context("writing the nginx configuration")?;
+        self.last_written_config = text;
         Ok(true)
     }
 }
 
-fn render(wanted: &Wanted) -> String {
+fn render_nginx_config(desired: &DesiredConfig) -> String {
     let mut servers = String::new();
-    let any = wanted.hosts.get(&None).map_or(&[][..], Vec::as_slice);
-    if !wanted.hosts.is_empty() {
-        let certificate = wanted.certificates.values().next();
-        servers += &server("default_server", "_", any, certificate);
+    let default_locations = desired
+        .locations_by_host
+        .get(&None)
+        .map_or(&[][..], Vec::as_slice);
+    if !desired.locations_by_host.is_empty() {
+        let certificate = desired.certificates.values().next();
+        servers += &render_server_blocks("default_server", "_", default_locations, certificate);
     }
-    for (host, locations) in &wanted.hosts {
+    for (host, locations) in &desired.locations_by_host {
         if let Some(host) = host {
-            servers += &server("", host, locations, wanted.certificates.get(host));
+            servers += &render_server_blocks("", host, locations, desired.certificates.get(host));
         }
     }
     let mut streams = String::new();
-    for (port, backend) in &wanted.tcp {
+    for (port, backend) in &desired.tcp_backends {
         // Writing to a string cannot fail.
         let _ = writeln!(
             streams,
@@ -207,11 +229,11 @@ fn render(wanted: &Wanted) -> String {
         );
     }
     format!(
-        "load_module {STREAM};
+        "load_module {STREAM_MODULE};
 daemon off;
 user root;
 worker_processes 1;
-pid {DIR}/ingress.pid;
+pid {RUN_DIR}/ingress.pid;
 error_log stderr;
 events {{ worker_connections 4096; }}
 http {{
@@ -233,51 +255,61 @@ stream {{
     )
 }
 
-/// A server for a host. Where it has a certificate, whoever comes without TLS is sent to it.
-fn server(default: &str, name: &str, locations: &[String], secured: Option<&PathBuf>) -> String {
+/// Renders the nginx `server` blocks for a host. If a named host has a certificate, plain HTTP is
+/// redirected to HTTPS.
+fn render_server_blocks(
+    default: &str,
+    name: &str,
+    locations: &[String],
+    certificate: Option<&PathBuf>,
+) -> String {
     let mut locations: String = locations.concat();
     if !locations.contains("location / {") {
         locations += "        location / { return 404; }\n";
     }
-    // Said once for each port, and in force for all its servers.
-    let both = if default.is_empty() {
+    // nginx accepts `ipv6only` only once per port, and applies it to all servers on that port.
+    let dual_stack = if default.is_empty() {
         ""
     } else {
         " ipv6only=off"
     };
-    let plain = match (secured, default) {
+    let http_body = match (certificate, default) {
         (Some(_), "") => "        return 308 https://$host$request_uri;\n",
         _ => &locations,
     };
     let mut text = format!(
-        "    server {{\n        listen [::]:80 {default}{both};\n        server_name {name};\n{plain}    }}\n"
+        "    server {{\n        listen [::]:80 {default}{dual_stack};\n        server_name {name};\n{http_body}    }}\n"
     );
-    if let Some(file) = secured {
+    if let Some(file) = certificate {
         let file = file.display();
         // Writing to a string cannot fail.
         let _ = write!(
             text,
-            "    server {{\n        listen [::]:443 ssl {default}{both};\n        server_name {name};\n        \
+            "    server {{\n        listen [::]:443 ssl {default}{dual_stack};\n        server_name {name};\n        \
              ssl_certificate {file};\n        ssl_certificate_key {file};\n{locations}    }}\n"
         );
     }
     text
 }
 
-/// The locations of a path: a prefix is one of whole elements.
-fn location(path: &HTTPIngressPath, backend: &str) -> Vec<String> {
-    let wanted = path.path.as_deref().unwrap_or("/");
-    let to = |at: String| format!("        location {at} {{ proxy_pass http://{backend}; }}\n");
-    let whole = wanted.trim_end_matches('/');
-    match (path.path_type.as_str(), whole) {
-        ("Exact", _) => vec![to(format!("= {wanted}"))],
-        (_, "") => vec![to("/".to_owned())],
-        _ => vec![to(format!("= {whole}")), to(format!("{whole}/"))],
+/// Renders the nginx `location` blocks for an Ingress path. A prefix matches whole path segments
+/// only.
+fn render_locations(path: &HTTPIngressPath, backend: &str) -> Vec<String> {
+    let url_path = path.path.as_deref().unwrap_or("/");
+    let block = |pattern: String| {
+        format!("        location {pattern} {{ proxy_pass http://{backend}; }}\n")
+    };
+    let prefix = url_path.trim_end_matches('/');
+    match (path.path_type.as_str(), prefix) {
+        ("Exact", _) => vec![block(format!("= {url_path}"))],
+        (_, "") => vec![block("/".to_owned())],
+        _ => vec![block(format!("= {prefix}")), block(format!("{prefix}/"))],
     }
 }
 
-/// The object of a name, by a list: ingress-nginx' role allows no more.
-async fn only<K>(api: &Api<K>, name: &str) -> Result<Option<K>>
+/// Fetches an object by name with a list request, because the RBAC role of ingress-nginx does not
+/// allow `get`.
+async fn list_by_name<K>(api: &Api<K>, name: &str) -> Result<Option<K>>
 where
     K: Clone + std::fmt::Debug + serde::de::DeserializeOwned,
 {
@@ -285,31 +317,38 @@ where
     Ok(api.list(&params).await?.items.pop())
 }
 
-/// The cluster IP and port of a Service that an Ingress names.
-async fn backend(client: &Client, namespace: &str, of: &IngressServiceBackend) -> Result<String> {
-    let port = of.port.clone().unwrap_or_default();
-    let spec = spec(client, namespace, &of.name).await?;
-    let named = || {
+/// Resolves an Ingress backend to the `clusterIP:port` of its Service.
+async fn resolve_ingress_backend(
+    client: &Client,
+    namespace: &str,
+    service: &IngressServiceBackend,
+) -> Result<String> {
+    let port = service.port.clone().unwrap_or_default();
+    let spec = fetch_cluster_ip_and_ports(client, namespace, &service.name).await?;
+    let port_by_name = || {
         let ports = spec.1.iter();
-        ports.filter(|it| it.0 == port.name).map(|it| it.1).next()
+        ports
+            .filter(|entry| entry.0 == port.name)
+            .map(|entry| entry.1)
+            .next()
     };
-    let number = port.number.or_else(named);
+    let number = port.number.or_else(port_by_name);
     let number =
-        number.with_context(|| format!("Service {namespace}/{} has no such port", of.name))?;
+        number.with_context(|| format!("Service {namespace}/{} has no such port", service.name))?;
     Ok(format!("{}:{number}", spec.0))
 }
 
-/// The same of `namespace/name:port`.
-async fn stream(client: &Client, of: &str) -> Result<String> {
-    let wrong = || anyhow!("{of:?} is no namespace/service:port");
-    let (service, port) = of.split_once(':').ok_or_else(wrong)?;
-    let (namespace, name) = service.split_once('/').ok_or_else(wrong)?;
-    let (address, _) = spec(client, namespace, name).await?;
+/// Resolves a TCP services entry of the form `namespace/name:port` to `clusterIP:port`.
+async fn resolve_tcp_backend(client: &Client, target: &str) -> Result<String> {
+    let invalid = || anyhow!("{target:?} is not of the form namespace/service:port");
+    let (service, port) = target.split_once(':').ok_or_else(invalid)?;
+    let (namespace, name) = service.split_once('/').ok_or_else(invalid)?;
+    let (address, _) = fetch_cluster_ip_and_ports(client, namespace, name).await?;
     Ok(format!("{address}:{port}"))
 }
 
-/// The cluster IP of a Service, and its ports by name.
-async fn spec(
+/// Returns the cluster IP of a Service, and its ports as (name, number) pairs.
+async fn fetch_cluster_ip_and_ports(
     client: &Client,
     namespace: &str,
     name: &str,
@@ -318,7 +357,7 @@ async fn spec(
     let service = api.get(name).await?;
     let spec = service.spec.unwrap_or_default();
     let ports = spec.ports.into_iter().flatten();
-    let ports = ports.map(|it| (it.name, it.port)).collect();
+    let ports = ports.map(|port| (port.name, port.port)).collect();
     let address = spec.cluster_ip.unwrap_or_default();
     let address = match address.contains(':') {
         true => format!("[{address}]"),

@@ -1,4 +1,5 @@
-//! The command `naru-lab`: shows Naru at work on a LAN of network namespaces.
+//! The `naru-lab` command, which runs Naru in a LAN of network namespaces for demos and
+//! experiments.
 #![forbid(unsafe_code)]
 
 mod demo;
@@ -15,7 +16,7 @@ use anyhow::Context;
 use clap::{Parser, Subcommand};
 use naru_lab::Topology;
 
-/// A LAN of network namespaces with real servers as pods.
+/// Run Naru in a LAN of network namespaces, with real servers as pods.
 #[derive(Parser)]
 #[command(version, arg_required_else_help = true)]
 struct Arguments {
@@ -30,7 +31,7 @@ enum Command {
     /// Needs root. The demo uses its own network namespaces and removes them at the end, also after
     /// Ctrl-C (exit code 130).
     Demo {
-        /// The `naru` program
+        /// Path of the `naru` binary
         #[arg(long, value_name = "PATH")]
         naru: PathBuf,
         /// Exit after the last step, also on a terminal
@@ -39,22 +40,22 @@ enum Command {
     },
     /// Create and control a LAN of network namespaces
     Lab(interactive::Args),
-    /// Keeps a lab that is up.
+    /// Run the daemon that owns a lab created by `lab up`.
     #[command(hide = true)]
-    Keep(interactive::KeeperArgs),
-    /// Writes what vagrant/ is made of out of the topology.
+    Keep(interactive::DaemonArgs),
+    /// Generate the files in vagrant/ from the topology.
     #[command(hide = true)]
     Testbed {
-        /// Where to.
+        /// The output directory.
         dir: PathBuf,
     },
-    /// Serves as a pod.
+    /// Run the HTTP and UDP server of a pod.
     #[command(hide = true)]
     Pod(server::Args),
-    /// Checks that addresses lead to pods.
+    /// Check that pods are reachable at the given addresses.
     #[command(hide = true)]
     Reach(reach::Args),
-    /// Serves as an ingress controller, in a pod.
+    /// Run an nginx-based ingress controller inside a pod.
     #[command(hide = true)]
     Ingress(ingress::Args),
 }
@@ -63,9 +64,11 @@ fn main() -> ExitCode {
     let result = match Arguments::parse().command {
         Command::Demo { naru, once } => demo::run(&naru, once),
         Command::Lab(args) => interactive::run(&args),
-        Command::Keep(args) => interactive::keep(&args),
-        Command::Testbed { dir } => naru_lab::testbed::write(&Topology::nuc(), &dir)
-            .with_context(|| format!("cannot write below {}", dir.display())),
+        Command::Keep(args) => interactive::run_daemon(&args),
+        Command::Testbed { dir } => {
+            naru_lab::testbed::write_files(&Topology::three_nodes_five_pods(), &dir)
+                .with_context(|| format!("cannot write below {}", dir.display()))
+        }
         Command::Pod(args) => server::run(args),
         Command::Reach(args) => reach::run(&args),
         Command::Ingress(args) => ingress::run(args),

@@ -3,27 +3,27 @@
 use std::{net::SocketAddr, thread, time::Duration};
 
 use anyhow::anyhow;
-use naru_lab::Reach;
+use naru_lab::Reachability;
 
-/// The addresses to check, and how.
+/// The command-line arguments of `naru-lab reach`.
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// Also send 1 MiB over TCP, and datagrams that need fragmentation
     #[arg(long)]
     large: bool,
-    /// Wait this long for each answer
+    /// Timeout for each response
     #[arg(long, value_name = "SECONDS", default_value_t = 5)]
     timeout: u64,
-    /// Addresses that lead to the lab's web server
+    /// The addresses at which the lab's pod server should be reachable
     addresses: Vec<SocketAddr>,
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let timeout = Duration::from_secs(args.timeout);
-    let results: thread::Result<Vec<Reach>> = thread::scope(|scope| {
+    let results: thread::Result<Vec<Reachability>> = thread::scope(|scope| {
         let addresses = args.addresses.iter();
         let checks: Vec<_> = addresses
-            .map(|address| scope.spawn(move || Reach::check(*address, args.large, timeout)))
+            .map(|address| scope.spawn(move || Reachability::check(*address, args.large, timeout)))
             .collect();
         checks.into_iter().map(|check| check.join()).collect()
     });

@@ -22,29 +22,29 @@ const PROTOCOL: u8 = 80;
 
 /// Replaces the lab's bridge on a node by Calico's tunnel, routes and rules.
 pub(super) fn prepare_node(lab: &Lab, node: &Node) -> Result<()> {
-    let (topology, namespace) = (lab.topology(), lab.node(&node.name));
-    let own = tunnel_address(node);
+    let (topology, namespace) = (lab.topology(), lab.netns(&node.name));
+    let tunnel_ip = tunnel_address(node);
     let mut links = format!(
         "link delete cni0
          link add {TUNNEL} address {} mtu {MTU} up type vxlan id {VNI} dstport {PORT} \
          local {} dev {UPLINK} nolearning
-         address add {own}/32 dev {TUNNEL}
+         address add {tunnel_ip}/32 dev {TUNNEL}
          route add blackhole {} proto {PROTOCOL}\n",
         tunnel_mac(node),
         node.address,
-        node.pod_net,
+        node.pod_cidr,
     );
     let mut fdb = String::new();
     let mut sets = format!(
         "create cali40all-ipam-pools hash:net
          add cali40all-ipam-pools {}
          create cali40all-vxlan-net hash:net\n",
-        topology.cluster
+        topology.cluster_cidr
     );
-    for peer in topology.others(node) {
+    for peer in topology.other_nodes(node) {
         let (next_hop, mac) = (tunnel_address(peer), tunnel_mac(peer));
         let _ = writeln!(links, "neighbour add {next_hop} lladdr {mac} dev {TUNNEL}");
-        let block = peer.pod_net;
+        let block = peer.pod_cidr;
         let _ = writeln!(
             links,
             "route add {block} via {next_hop} dev {TUNNEL} onlink"
@@ -52,16 +52,17 @@ pub(super) fn prepare_node(lab: &Lab, node: &Node) -> Result<()> {
         let _ = writeln!(fdb, "fdb add {mac} dev {TUNNEL} dst {}", peer.address);
         let _ = writeln!(sets, "add cali40all-vxlan-net {}", peer.address);
     }
-    namespace.ip(&links)?;
-    namespace.feed("bridge", &["-batch", "-"], &fdb)?;
-    namespace.feed("ipset", &["restore"], &sets)?;
-    namespace.feed("iptables-restore", &["--noflush"], &iptables_rules())?;
+    namespace.run_ip_batch(&links)?;
+    namespace.run_with_stdin("bridge", &["-batch", "-"], &fdb)?;
+    namespace.run_with_stdin("ipset", &["restore"], &sets)?;
+    namespace.run_with_stdin("iptables-restore", &["--noflush"], &iptables_rules())?;
     Ok(())
 }
 
-/// Calico takes the tunnel's address from the node's block of pod addresses.
+/// Returns the address of a node's VXLAN device, which Calico takes from the node's block of pod
+/// addresses.
 fn tunnel_address(node: &Node) -> Ipv4Addr {
-    node.pod_net.network()
+    node.pod_cidr.network()
 }
 
 fn tunnel_mac(node: &Node) -> String {
@@ -69,7 +70,7 @@ fn tunnel_mac(node: &Node) -> String {
     format!("66:00:{a:02x}:{b:02x}:{c:02x}:{d:02x}")
 }
 
-/// Returns the rules of Felix that apply to every pod, whatever its policies are.
+/// Returns the iptables rules that Felix installs for every pod, regardless of network policies.
 fn iptables_rules() -> String {
     let (pods, nodes) = ("cali40all-ipam-pools", "cali40all-vxlan-net");
     let vxlan = format!("-p udp --dport {PORT}");

@@ -1,35 +1,37 @@
-//! DaemonSets in `kube-system` that run a program of the cluster in each node's network namespace.
+//! Creates DaemonSets in `kube-system` that run a Kubernetes networking binary in each node's
+//! network namespace.
 
 use serde_json::{Value, json};
 
 use crate::{
     error::{Error, Result},
-    kubernetes::{Kube, PATIENCE},
+    kubernetes::{KubeCluster, WAIT_TIMEOUT},
     netns::NetNs,
     topology::Node,
-    wait::until,
+    wait::retry_until_ok,
 };
 
 const NAMESPACE: &str = "kube-system";
-/// The pods find their ConfigMap in this directory.
+/// The directory at which the DaemonSet's ConfigMap is mounted in its pods.
 pub(super) const CONFIG_DIR: &str = "/etc/config";
 
 /// A DaemonSet with a ServiceAccount, a ClusterRole and a ConfigMap, all of the same name.
 pub(super) struct DaemonSet {
     pub(super) name: &'static str,
-    /// The program's name in the directory of the cluster's programs.
+    /// The file name of the binary to run, in the directory of Kubernetes binaries.
     pub(super) program: &'static str,
-    /// The arguments, in which `$(NODE_NAME)` stands for the node.
+    /// The container's arguments. Kubernetes expands `$(NODE_NAME)` to the node's name.
     pub(super) args: Vec<String>,
     /// The rules of the ClusterRole.
-    pub(super) rules: Value,
+    pub(super) rbac_rules: Value,
     /// The content of the files in [`CONFIG_DIR`], by name.
-    pub(super) config: Value,
-    /// Whether it writes sysctls. Otherwise it has CAP_NET_ADMIN and CAP_NET_RAW.
+    pub(super) config_files: Value,
+    /// If true, the container is privileged, which it needs to write sysctls. Otherwise it gets
+    /// only CAP_NET_ADMIN and CAP_NET_RAW.
     pub(super) privileged: bool,
 }
 
-impl Kube {
+impl KubeCluster {
     pub(super) fn apply_daemon_set(&self, set: &DaemonSet) -> Result<()> {
         let name = set.name;
         let metadata =
@@ -37,11 +39,11 @@ impl Kube {
         let rbac = "rbac.authorization.k8s.io";
         let objects = json!({ "apiVersion": "v1", "kind": "List", "items": [
             { "apiVersion": "v1", "kind": "ServiceAccount", "metadata": metadata },
-            { "apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": set.config },
+            { "apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": set.config_files },
             {
                 "apiVersion": format!("{rbac}/v1"), "kind": "ClusterRole",
                 "metadata": { "name": name },
-                "rules": set.rules,
+                "rules": set.rbac_rules,
             },
             {
                 "apiVersion": format!("{rbac}/v1"), "kind": "ClusterRoleBinding",
@@ -61,12 +63,12 @@ impl Kube {
                 },
             },
         ] });
-        self.apply(&objects.to_string()).map(drop)
+        self.apply_yaml(&objects.to_string()).map(drop)
     }
 
     /// Deletes a DaemonSet if it exists, and waits until its pods are gone.
     pub(super) fn delete_daemon_set(&self, name: &str) -> Result<()> {
-        let timeout = PATIENCE.as_secs();
+        let timeout = WAIT_TIMEOUT.as_secs();
         self.kubectl(&format!(
             "delete daemonset {name} -n {NAMESPACE} --ignore-not-found --cascade=foreground \
              --timeout={timeout}s"
@@ -74,21 +76,21 @@ impl Kube {
         .map(drop)
     }
 
-    /// Waits until a DaemonSet has configured every node that has power. The error has the end of its
-    /// logs.
+    /// Waits until `is_configured` is true for every powered-on node. On timeout, the error
+    /// includes the tail of the DaemonSet's pod logs.
     pub(super) fn wait_for_daemon_set(
         &self,
         name: &str,
         is_configured: impl Fn(&Node, &NetNs) -> Result<bool>,
     ) -> Result<()> {
         self.running_nodes().try_for_each(|node| {
-            let waited = until(PATIENCE, || {
-                match is_configured(node, self.lab.node(&node.name))? {
+            let result = retry_until_ok(WAIT_TIMEOUT, || {
+                match is_configured(node, self.lab.netns(&node.name))? {
                     true => Ok(()),
                     false => Err(Error::new(name, format!("has not set up {}", node.name))),
                 }
             });
-            waited.map_err(|error| {
+            result.map_err(|error| {
                 let pods = format!("-n {NAMESPACE} -l k8s-app={name}");
                 let details = [
                     format!("get pods {pods} -o wide"),
@@ -105,13 +107,14 @@ impl Kube {
 
     pub(super) fn running_nodes(&self) -> impl Iterator<Item = &Node> {
         let nodes = self.lab.topology().nodes.iter();
-        nodes.filter(|node| !self.is_off(&node.name))
+        nodes.filter(|node| !self.is_powered_off(&node.name))
     }
 
-    /// The pods mount the program and the machine's iptables, nft, ipset and conntrack: an image with
-    /// them would take each node many seconds to unpack.
+    /// Returns the pod spec of a DaemonSet. The pods mount the binary and the host's iptables, nft,
+    /// ipset and conntrack, because unpacking an image with these tools would take each node many
+    /// seconds.
     fn pod_spec(&self, set: &DaemonSet) -> Value {
-        let programs = &self.options.control_plane;
+        let programs = &self.options.binary_dir;
         let program_dir = programs.to_string_lossy();
         let mut volumes = vec![json!({ "name": "config", "configMap": { "name": set.name } })];
         let mut mounts = vec![json!({ "name": "config", "mountPath": CONFIG_DIR })];

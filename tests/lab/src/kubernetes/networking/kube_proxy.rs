@@ -7,10 +7,10 @@ use serde_json::json;
 
 use super::daemon_set::{CONFIG_DIR, DaemonSet};
 use crate::{
-    controlplane::PORT,
+    controlplane::API_SERVER_PORT,
     error::Result,
-    ip_families::{IpFamilies, listed},
-    kubernetes::Kube,
+    ip_families::{IpFamilies, join_with_commas},
+    kubernetes::KubeCluster,
     netns::NetNs,
 };
 
@@ -18,9 +18,9 @@ const NAME: &str = "kube-proxy";
 /// The directory in which a pod finds the credentials of its ServiceAccount.
 const CREDENTIALS: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
-/// Whether kube-proxy runs, and in which mode.
+/// The mode in which kube-proxy runs, or `None` for a cluster without kube-proxy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum, Serialize, Deserialize)]
-pub enum KubeProxy {
+pub enum KubeProxyMode {
     /// No kube-proxy
     #[default]
     None,
@@ -30,8 +30,8 @@ pub enum KubeProxy {
     Nftables,
 }
 
-impl KubeProxy {
-    /// Returns its name on the command line.
+impl KubeProxyMode {
+    /// Returns the value of `--kube-proxy` that selects this mode.
     pub fn name(self) -> &'static str {
         match self {
             Self::None => "none",
@@ -52,15 +52,15 @@ impl KubeProxy {
     }
 }
 
-impl Kube {
+impl KubeCluster {
     /// Starts kube-proxy, changes its mode or removes it, while the cluster runs. The rules of the
     /// previous kube-proxy are removed. Returns when every node has the rules of the new one.
-    pub fn set_kube_proxy(&self, mode: KubeProxy) -> Result<()> {
+    pub fn set_kube_proxy(&self, mode: KubeProxyMode) -> Result<()> {
         self.stop_kube_proxy()?;
         for node in self.running_nodes() {
             self.remove_kube_proxy_rules(&node.name)?;
         }
-        if mode == KubeProxy::None {
+        if mode == KubeProxyMode::None {
             return Ok(());
         }
         self.apply_daemon_set(&self.kube_proxy_daemon_set(mode))?;
@@ -76,20 +76,23 @@ impl Kube {
 
     /// Runs `kube-proxy --cleanup` on a node that has rules of kube-proxy.
     pub(super) fn remove_kube_proxy_rules(&self, node: &str) -> Result<()> {
-        let (node, families) = (self.lab.node(node), self.lab.topology().ip_families);
-        if KubeProxy::Iptables.has_rules(node, families)?
-            || KubeProxy::Nftables.has_rules(node, families)?
+        let (node, families) = (self.lab.netns(node), self.lab.topology().ip_families);
+        if KubeProxyMode::Iptables.has_rules(node, families)?
+            || KubeProxyMode::Nftables.has_rules(node, families)?
         {
-            let program = self.options.control_plane.join(NAME);
+            let program = self.options.binary_dir.join(NAME);
             node.run(&program.to_string_lossy(), &["--cleanup"])?;
         }
         Ok(())
     }
 
-    fn kube_proxy_daemon_set(&self, mode: KubeProxy) -> DaemonSet {
+    fn kube_proxy_daemon_set(&self, mode: KubeProxyMode) -> DaemonSet {
         let topology = self.lab.topology();
         let families = topology.ip_families;
-        let server = SocketAddr::from((families.primary(topology.nodes[0].address), PORT));
+        let server = SocketAddr::from((
+            families.primary_address(topology.nodes[0].address),
+            API_SERVER_PORT,
+        ));
         let kubeconfig = json!({
             "apiVersion": "v1",
             "kind": "Config",
@@ -111,13 +114,13 @@ impl Kube {
                 format!("--proxy-mode={}", mode.name()),
                 format!(
                     "--cluster-cidr={}",
-                    listed(&families.nets(topology.cluster))
+                    join_with_commas(&families.map_subnet(topology.cluster_cidr))
                 ),
                 // The size of the conntrack table is a setting of the whole machine.
                 "--conntrack-max-per-core=0".to_owned(),
                 "--oom-score-adj=0".to_owned(),
             ],
-            rules: json!([
+            rbac_rules: json!([
                 { "apiGroups": [""], "resources": ["nodes", "services"], "verbs": read },
                 { "apiGroups": ["discovery.k8s.io"], "resources": ["endpointslices"], "verbs": read },
                 { "apiGroups": ["networking.k8s.io"], "resources": ["servicecidrs"], "verbs": read },
@@ -127,7 +130,7 @@ impl Kube {
                     "verbs": ["create", "patch", "update"],
                 },
             ]),
-            config: json!({ "kubeconfig.conf": kubeconfig.to_string() }),
+            config_files: json!({ "kubeconfig.conf": kubeconfig.to_string() }),
             privileged: true,
         }
     }

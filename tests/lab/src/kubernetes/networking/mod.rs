@@ -7,8 +7,8 @@ mod flannel;
 mod kube_proxy;
 mod policies;
 
-pub use self::kube_proxy::KubeProxy;
-use super::{Kube, KubeOptions};
+pub use self::kube_proxy::KubeProxyMode;
+use super::{KubeCluster, KubeOptions};
 use crate::{
     error::{Error, Result},
     ip_families::IpFamilies,
@@ -16,7 +16,7 @@ use crate::{
     topology::{Node, PodRoutes},
 };
 
-/// The software that connects the pods of a cluster.
+/// The pod network (CNI) of a cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum PodNetwork {
     /// A bridge on each node and static routes, without packet filter rules
@@ -29,7 +29,7 @@ pub enum PodNetwork {
 }
 
 impl PodNetwork {
-    /// Returns its name on the command line.
+    /// Returns the value of `--pod-network` that selects this variant.
     pub fn name(self) -> &'static str {
         match self {
             Self::Lab => "lab",
@@ -39,8 +39,8 @@ impl PodNetwork {
     }
 }
 
-/// Refuses combinations that the lab cannot build.
-pub(super) fn check_options(options: &KubeOptions) -> Result<()> {
+/// Rejects combinations of pod network and topology that the lab does not support.
+pub(super) fn validate_options(options: &KubeOptions) -> Result<()> {
     let topology = &options.topology;
     let problem = match options.pod_network {
         PodNetwork::Lab => return Ok(()),
@@ -54,7 +54,7 @@ pub(super) fn check_options(options: &KubeOptions) -> Result<()> {
 
 /// Configures a node's kernel before its kubelet starts.
 pub(super) fn prepare_node(lab: &Lab, node: &Node, network: PodNetwork) -> Result<()> {
-    let (topology, namespace) = (lab.topology(), lab.node(&node.name));
+    let (topology, namespace) = (lab.topology(), lab.netns(&node.name));
     // Without a default route, a node cannot send to a cluster IP that kube-proxy would translate.
     if !lab.is_routed() {
         let router = topology.clients[0].address;
@@ -62,14 +62,14 @@ pub(super) fn prepare_node(lab: &Lab, node: &Node, network: PodNetwork) -> Resul
             IpFamilies::Ipv4 => IpFamilies::Ipv4,
             _ => IpFamilies::DualStack,
         };
-        for router in families.addresses(router) {
-            namespace.ip(&format!("route replace default via {router}\n"))?;
+        for router in families.map_address(router) {
+            namespace.run_ip_batch(&format!("route replace default via {router}\n"))?;
         }
     }
     if network != PodNetwork::Lab {
-        let lan_routes = topology.others(node).map(|other| other.pod_net);
+        let lan_routes = topology.other_nodes(node).map(|other| other.pod_cidr);
         let commands: String = lan_routes.map(|net| format!("route del {net}\n")).collect();
-        namespace.ip(&commands)?;
+        namespace.run_ip_batch(&commands)?;
     }
     match network {
         PodNetwork::Lab => Ok(()),
@@ -78,11 +78,11 @@ pub(super) fn prepare_node(lab: &Lab, node: &Node, network: PodNetwork) -> Resul
     }
 }
 
-impl Kube {
+impl KubeCluster {
     /// Starts kube-proxy and the pod network, then calls `deploy` to install Naru.
-    pub(super) fn start_neighbours(&self, deploy: impl FnOnce() -> Result<()>) -> Result<()> {
+    pub(super) fn start_networking(&self, deploy: impl FnOnce() -> Result<()>) -> Result<()> {
         let options = &self.options;
-        let has_proxy = options.kube_proxy != KubeProxy::None;
+        let has_proxy = options.kube_proxy != KubeProxyMode::None;
         if has_proxy {
             self.set_kube_proxy(options.kube_proxy)?;
         }
@@ -101,7 +101,7 @@ impl Kube {
         Ok(())
     }
 
-    /// Waits until the nodes that have power reach each other's pods.
+    /// Waits until all powered-on nodes have routes to each other's pods.
     pub(super) fn wait_for_pod_network(&self) -> Result<()> {
         match self.options.pod_network {
             PodNetwork::Flannel => self.wait_for_flannel(),
@@ -109,10 +109,10 @@ impl Kube {
         }
     }
 
-    /// Removes what flanneld and kube-proxy have put into a node's kernel, as a reboot does.
-    pub(super) fn reset_neighbours(&self, node: &str) -> Result<()> {
+    /// Removes flanneld's VXLAN device and kube-proxy's rules from a node, as a reboot would.
+    pub(super) fn reset_node_networking(&self, node: &str) -> Result<()> {
         if self.options.pod_network == PodNetwork::Flannel {
-            flannel::remove_tunnel(self.lab.node(node))?;
+            flannel::remove_tunnel(self.lab.netns(node))?;
         }
         self.remove_kube_proxy_rules(node)
     }

@@ -5,15 +5,15 @@ use serde_json::json;
 
 use super::daemon_set::DaemonSet;
 use crate::{
-    controlplane::SERVICES,
+    controlplane::SERVICE_CIDR,
     error::{Error, Result},
     ip_families::IpFamilies,
-    kubernetes::Kube,
+    kubernetes::KubeCluster,
 };
 
 const NAME: &str = "network-policies";
 
-impl Kube {
+impl KubeCluster {
     /// Starts the NetworkPolicy controller, and returns when its rules are on every node.
     pub fn enforce_network_policies(&self) -> Result<()> {
         if self.lab.topology().ip_families != IpFamilies::Ipv4 {
@@ -26,13 +26,13 @@ impl Kube {
             program: NAME,
             args: vec![
                 "--hostname-override=$(NODE_NAME)".to_owned(),
-                format!("--service-cluster-ip-range={SERVICES}"),
+                format!("--service-cluster-ip-range={SERVICE_CIDR}"),
             ],
-            rules: json!([
+            rbac_rules: json!([
                 { "apiGroups": [""], "resources": ["namespaces", "nodes", "pods"], "verbs": read },
                 { "apiGroups": ["networking.k8s.io"], "resources": ["networkpolicies"], "verbs": read },
             ]),
-            config: json!({}),
+            config_files: json!({}),
             privileged: false,
         })?;
         self.wait_for_daemon_set(NAME, |_, node| {

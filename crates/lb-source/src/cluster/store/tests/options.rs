@@ -1,9 +1,11 @@
-//! Whose Services are whose.
+//! Tests which Services and frontends Naru handles, depending on `loadBalancerClass` and
+//! kube-proxy.
 
 use super::*;
 
-/// A Service of type LoadBalancer with all kinds of frontends, of this class.
-fn balanced(class: Option<&str>) -> Told<Service> {
+/// Returns an apply event for a LoadBalancer Service of the given class, with a cluster IP, a node
+/// port and ingress IPs.
+fn load_balancer_event(class: Option<&str>) -> WatchResult<Service> {
     let object = json!({
         "metadata": {"name": "web", "namespace": "default"},
         "spec": {
@@ -17,34 +19,40 @@ fn balanced(class: Option<&str>) -> Told<Service> {
             {"ip": "192.0.2.78", "ipMode": "Proxy"},
         ]}},
     });
-    applied(object)
+    apply_event(object)
 }
 
-/// What comes of it on these terms: whether it is ours to give an address to, and its port.
-fn on_terms(terms: Terms, class: Option<&str>) -> (bool, Option<lb_model::Service>) {
-    let mut kept = listed(terms);
-    kept.services.take(balanced(class));
-    let desired = outcome(&mut kept).desired;
+/// Translates the test Service with `options`. Returns whether Naru allocates its address, and the
+/// translated port.
+fn translate_with_options(
+    options: TranslateOptions,
+    class: Option<&str>,
+) -> (bool, Option<lb_model::Service>) {
+    let mut store = synced_store(options);
+    store.services.apply_event(load_balancer_event(class));
+    let desired = translate_store(&mut store).desired;
     let port = desired.services.values().next().cloned();
-    (desired.balancers.keys().count() == 1, port)
+    (desired.address_requests.keys().count() == 1, port)
 }
 
 #[test]
-fn cluster_ips_and_node_ports_are_left_to_a_kube_proxy_that_stays() {
-    let pooled = Terms {
-        pooled: true,
-        ..Terms::default()
+fn cluster_ips_and_node_ports_are_not_served_while_kube_proxy_runs() {
+    let pooled = TranslateOptions {
+        pools_only: true,
+        ..TranslateOptions::default()
     };
-    let (ours, port) = on_terms(pooled.clone(), None);
+    let (is_managed, port) = translate_with_options(pooled.clone(), None);
     let port = port.expect("a port");
-    assert!(ours && port.cluster.len() == 1 && port.node_port.is_some());
-    let beside = Terms {
+    assert!(is_managed && port.cluster_ip_frontends.len() == 1 && port.node_port.is_some());
+    let beside = TranslateOptions {
         beside_kube_proxy: true,
         ..pooled
     };
-    let (ours, port) = on_terms(beside, None);
+    let (is_managed, port) = translate_with_options(beside, None);
     let port = port.expect("a port");
-    assert!(ours && port.cluster.is_empty() && port.served_node_port().is_none());
+    assert!(
+        is_managed && port.cluster_ip_frontends.is_empty() && port.served_node_port().is_none()
+    );
     assert!(
         port.node_port.is_some(),
         "its open flows are still forwarded"
@@ -52,38 +60,47 @@ fn cluster_ips_and_node_ports_are_left_to_a_kube_proxy_that_stays() {
 }
 
 #[test]
-fn of_another_class_what_proxies_serve_is_served_and_claimed_by_nobody() {
-    let (ours, port) = on_terms(Terms::default(), Some("example.org/other"));
+fn a_service_of_another_class_is_proxied_but_its_address_is_not_announced() {
+    let (is_managed, port) =
+        translate_with_options(TranslateOptions::default(), Some("example.org/other"));
     let port = port.expect("a port");
-    assert!(!ours && port.frontends.is_empty());
-    assert!(port.cluster.len() == 1 && port.node_port.is_some());
-    let external: Vec<String> = port.external.iter().map(ToString::to_string).collect();
+    assert!(!is_managed && port.frontends.is_empty());
+    assert!(port.cluster_ip_frontends.len() == 1 && port.node_port.is_some());
+    let external: Vec<String> = port
+        .external_ip_frontends
+        .iter()
+        .map(ToString::to_string)
+        .collect();
     assert_eq!(
         external,
         ["192.0.2.77:80/tcp"],
-        "not the one of ipMode Proxy"
+        "the address with ipMode Proxy is skipped"
     );
-    let beside = Terms {
+    let beside = TranslateOptions {
         beside_kube_proxy: true,
-        ..Terms::default()
+        ..TranslateOptions::default()
     };
-    let (_, port) = on_terms(beside, Some("example.org/other"));
+    let (_, port) = translate_with_options(beside, Some("example.org/other"));
     let port = port.expect("a port whose node port may have open flows");
-    assert!(!port.takes_packets() && port.cluster.is_empty());
+    assert!(!port.is_externally_reachable() && port.cluster_ip_frontends.is_empty());
 }
 
 #[test]
-fn services_are_ours_by_their_class() {
-    let is_ours = |own: Option<&str>, class| {
-        let terms = Terms {
-            class: own.map(str::to_owned),
-            pooled: true,
-            ..Terms::default()
+fn only_services_with_a_matching_load_balancer_class_get_an_address() {
+    let is_managed = |configured: Option<&str>, class| {
+        let options = TranslateOptions {
+            load_balancer_class: configured.map(str::to_owned),
+            pools_only: true,
+            ..TranslateOptions::default()
         };
-        on_terms(terms, class).0
+        translate_with_options(options, class).0
     };
-    assert!(is_ours(None, None) && is_ours(None, Some("naru.dev/naru")));
-    assert!(!is_ours(None, Some("example.org/other")));
-    let own = Some("example.org/own");
-    assert!(is_ours(own, own) && !is_ours(own, None) && !is_ours(own, Some("naru.dev/naru")));
+    assert!(is_managed(None, None) && is_managed(None, Some("naru.dev/naru")));
+    assert!(!is_managed(None, Some("example.org/other")));
+    let custom = Some("example.org/own");
+    assert!(
+        is_managed(custom, custom)
+            && !is_managed(custom, None)
+            && !is_managed(custom, Some("naru.dev/naru"))
+    );
 }

@@ -1,15 +1,15 @@
-//! Pools that are at odds with each other, while this runs and after a start.
+//! Tests conflicts between address pools, both at run time and after a restart.
 
 use super::*;
 
-/// A cluster in which addresses are from pools, and a Service has one of a pool of this name.
-fn pooled(services: &[(&str, &str, &str)]) -> Kept {
-    let mut kept = listed(Terms {
-        pooled: true,
-        ..Terms::default()
+/// Returns a store with one LoadBalancer Service for each `(name, pool, allocated IP)`.
+fn store_with_allocations(services: &[(&str, &str, &str)]) -> ObjectStore {
+    let mut store = synced_store(TranslateOptions {
+        pools_only: true,
+        ..TranslateOptions::default()
     });
     for (name, pool, ip) in services {
-        kept.services.take(applied(json!({
+        store.services.apply_event(apply_event(json!({
             "metadata": {
                 "name": name,
                 "namespace": "default",
@@ -19,68 +19,104 @@ fn pooled(services: &[(&str, &str, &str)]) -> Kept {
             "status": {"loadBalancer": {"ingress": [{"ip": ip}]}},
         })));
     }
-    kept
+    store
 }
 
-/// The ranges of a pool that counts.
-fn ranges(kept: &mut Kept, name: &str) -> Vec<String> {
-    let pools = outcome(kept).desired.pools;
+/// Returns the address ranges of the named pool in the desired state.
+fn pool_ranges(store: &mut ObjectStore, name: &str) -> Vec<String> {
+    let pools = translate_store(store).desired.pools;
     let pool = pools.get(name).into_iter();
-    pool.flat_map(|it| it.ranges.iter().map(ToString::to_string))
+    pool.flat_map(|pool| pool.ranges.iter().map(ToString::to_string))
         .collect()
 }
 
 #[test]
-fn an_edit_that_was_refused_is_refused_after_a_restart_too() {
-    let a = |range, edited| applied(dated(pool("a", range), 2024, edited));
-    let b = || applied(dated(pool("b", "192.0.2.14-192.0.2.16"), 2025, 2025));
+fn a_pool_edit_that_causes_an_overlap_is_still_rejected_after_a_restart() {
+    let a = |range, edited| apply_event(with_timestamps(pool_json("a", range), 2024, edited));
+    let b = || {
+        apply_event(with_timestamps(
+            pool_json("b", "192.0.2.14-192.0.2.16"),
+            2025,
+            2025,
+        ))
+    };
     let services = [("one", "a", "192.0.2.11"), ("web", "b", "192.0.2.16")];
-    let mut running = pooled(&services);
-    running.pools.take(a("192.0.2.11-192.0.2.12", 2024));
-    running.pools.take(b());
-    outcome(&mut running);
-    running.pools.take(a("192.0.2.11-192.0.2.14", 2026));
-    assert_eq!(ranges(&mut running, "a"), ["192.0.2.11-192.0.2.12"]);
+    let mut running = store_with_allocations(&services);
+    running.pools.apply_event(a("192.0.2.11-192.0.2.12", 2024));
+    running.pools.apply_event(b());
+    translate_store(&mut running);
+    running.pools.apply_event(a("192.0.2.11-192.0.2.14", 2026));
+    assert_eq!(pool_ranges(&mut running, "a"), ["192.0.2.11-192.0.2.12"]);
 
-    let mut anew = pooled(&services);
-    anew.pools.take(a("192.0.2.11-192.0.2.14", 2026));
-    anew.pools.take(b());
-    for kept in [&mut running, &mut anew] {
-        assert_eq!(ranges(kept, "b"), ["192.0.2.14-192.0.2.16"]);
-        let notes = outcome(kept).notes;
-        let of_a = notes.iter().find(|it| it.refused).expect("a note");
-        assert!(of_a.object.ends_with("/a"), "{of_a}");
-        assert!(of_a.what.contains("/b"), "{of_a}");
+    let mut restarted = store_with_allocations(&services);
+    restarted
+        .pools
+        .apply_event(a("192.0.2.11-192.0.2.14", 2026));
+    restarted.pools.apply_event(b());
+    for store in [&mut running, &mut restarted] {
+        assert_eq!(pool_ranges(store, "b"), ["192.0.2.14-192.0.2.16"]);
+        let warnings = translate_store(store).warnings;
+        let rejection = warnings
+            .iter()
+            .find(|warning| warning.object_rejected)
+            .expect("a warning");
+        assert!(rejection.object.ends_with("/a"), "{rejection}");
+        assert!(rejection.message.contains("/b"), "{rejection}");
     }
-    // What it was before is not known any more, but who has what of it.
-    assert_eq!(ranges(&mut anew, "a"), ["192.0.2.11-192.0.2.11"]);
+    // After a restart the last valid version is unknown, so the pool shrinks to its allocated
+    // addresses.
+    assert_eq!(pool_ranges(&mut restarted, "a"), ["192.0.2.11-192.0.2.11"]);
 }
 
 #[test]
-fn a_pool_and_metallbs_config_map_give_way_as_two_pools_do() {
+fn the_newer_object_loses_a_conflict_between_a_pool_and_the_metallb_config_map() {
     let web = [("web", "lan", "192.0.2.12")];
-    let map = || legacy(dated(config_map("192.0.2.11-192.0.2.13"), 2024, 2024));
-    let of = |name, year| applied(dated(pool(name, "192.0.2.13-192.0.2.19"), year, year));
-    // Of the same name, or over the same addresses.
+    let map = || {
+        config_map_event(with_timestamps(
+            config_map("192.0.2.11-192.0.2.13"),
+            2024,
+            2024,
+        ))
+    };
+    let pool_event = |name, year| {
+        apply_event(with_timestamps(
+            pool_json(name, "192.0.2.13-192.0.2.19"),
+            year,
+            year,
+        ))
+    };
+    // The pool has the same name as the ConfigMap's pool, or overlaps its addresses.
     for name in ["lan", "over"] {
-        let mut running = pooled(&web);
-        running.legacy.take(map());
-        outcome(&mut running);
-        running.pools.take(of(name, 2025));
-        let mut anew = pooled(&web);
-        anew.pools.take(of(name, 2025));
-        anew.legacy.take(map());
-        for kept in [&mut running, &mut anew] {
-            assert_eq!(ranges(kept, "lan"), ["192.0.2.11-192.0.2.13"], "{name}");
+        let mut running = store_with_allocations(&web);
+        running.legacy_configs.apply_event(map());
+        translate_store(&mut running);
+        running.pools.apply_event(pool_event(name, 2025));
+        let mut restarted = store_with_allocations(&web);
+        restarted.pools.apply_event(pool_event(name, 2025));
+        restarted.legacy_configs.apply_event(map());
+        for store in [&mut running, &mut restarted] {
+            assert_eq!(
+                pool_ranges(store, "lan"),
+                ["192.0.2.11-192.0.2.13"],
+                "{name}"
+            );
         }
-        // It counts once the ConfigMap is gone, as when that was converted.
-        running.legacy.take(instead(map(), Event::Delete));
-        assert_eq!(ranges(&mut running, name), ["192.0.2.13-192.0.2.19"]);
+        // The pool takes effect once the ConfigMap is deleted, as after a migration to CRDs.
+        running
+            .legacy_configs
+            .apply_event(with_event_type(map(), Event::Delete));
+        assert_eq!(pool_ranges(&mut running, name), ["192.0.2.13-192.0.2.19"]);
     }
-    // The ConfigMap is the one that was written last.
-    let mut anew = pooled(&web);
-    anew.pools.take(of("over", 2020));
-    anew.legacy.take(map());
-    assert_eq!(ranges(&mut anew, "over"), ["192.0.2.13-192.0.2.19"]);
-    assert_eq!(ranges(&mut anew, "lan"), ["192.0.2.12-192.0.2.12"]);
+    // The ConfigMap loses if it was modified more recently than the pool.
+    let mut restarted = store_with_allocations(&web);
+    restarted.pools.apply_event(pool_event("over", 2020));
+    restarted.legacy_configs.apply_event(map());
+    assert_eq!(
+        pool_ranges(&mut restarted, "over"),
+        ["192.0.2.13-192.0.2.19"]
+    );
+    assert_eq!(
+        pool_ranges(&mut restarted, "lan"),
+        ["192.0.2.12-192.0.2.12"]
+    );
 }

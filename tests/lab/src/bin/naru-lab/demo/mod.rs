@@ -1,4 +1,4 @@
-//! The demo: the balancer shown at work in six steps, each with what is expected of it.
+//! A six-step demo of the load balancer that checks the expected result of each step.
 
 mod report;
 
@@ -11,29 +11,34 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use naru_lab::{
-    Agent, AgentOptions, Algorithm, Client, Connection, HeldOpen, Lab, LoadOptions, Manifests,
-    PodSpec, ServiceSpec, Tally, Topology, UPLINK, until,
+    Agent, AgentOptions, Algorithm, Client, ConnectionStatus, Lab, LoadOptions,
+    LongLivedConnections, Manifests, PodSpec, RequestStats, ServiceSpec, Topology, UPLINK,
+    retry_until_ok,
 };
 use serde_json::Value;
 
-use report::{Report, counts, heading, in_order, of, picture};
+use report::{
+    Report, bodies_or_errors, draw_topology, print_heading, response_count_table,
+    responses_from_pod,
+};
 
-/// Where the agent runs; two of the five pods are there too, so that both ways of
-/// forwarding are used.
-const NODE: &str = "nuc01";
-/// How long a written manifest may take to be in force.
-const IN_FORCE: Duration = Duration::from_secs(5);
-/// So many connections that every pod has some, by Maglev too.
-const OPEN: usize = 50;
-/// A connection without a line for so long is dead.
-const SILENT: Duration = Duration::from_secs(1);
+/// The node that runs the agent. Two of the five pods are on this node, so the demo uses both local
+/// and NAT forwarding.
+const AGENT_NODE: &str = "nuc01";
+/// Timeout for the agent to apply a changed manifest.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
+/// The number of long-lived connections. It is large enough for every pod to get some, even with
+/// Maglev hashing.
+const CONNECTION_COUNT: usize = 50;
+/// A connection that receives no data for this long counts as dead.
+const MAX_IDLE: Duration = Duration::from_secs(1);
 
-/// Runs the demo; fails where an expectation did not hold.
+/// Runs the demo. Returns an error if any check failed.
 pub(crate) fn run(naru: &Path, once: bool) -> anyhow::Result<()> {
-    let began = Instant::now();
+    let start_time = Instant::now();
     let mut report = Report::default();
 
-    heading(1, "The agent, with the eBPF program in it");
+    print_heading(1, "The agent binary, with the embedded eBPF program");
     let path = naru.display();
     let version = Command::new(naru).arg("--version").output();
     let version = version.with_context(|| {
@@ -42,44 +47,57 @@ pub(crate) fn run(naru: &Path, once: bool) -> anyhow::Result<()> {
     let version = String::from_utf8_lossy(&version.stdout);
     println!("   {} ({path})", version.trim());
 
-    heading(2, "A LAN with three nodes, a client and five pods");
-    let lab = Lab::build(Topology::nuc())?;
+    print_heading(2, "A LAN with three nodes, a client and five pods");
+    let lab = Lab::build(Topology::three_nodes_five_pods())?;
     let id = lab.id().to_owned();
-    println!("{}", picture(lab.topology()));
-    let took = began.elapsed().as_secs_f64();
-    println!("   Namespaces naru-{id}-*, made in {took:.1} s.");
+    println!("{}", draw_topology(lab.topology()));
+    let elapsed = start_time.elapsed().as_secs_f64();
+    println!("   Namespaces naru-{id}-*, created in {elapsed:.1} s.");
 
-    let stay = !once && std::io::stdout().is_terminal();
-    if let Err(error) = steps(&lab, naru, stay, &mut report) {
+    let interactive = !once && std::io::stdout().is_terminal();
+    if let Err(error) = run_steps_in_lab(&lab, naru, interactive, &mut report) {
         let error = format!("{error:#}");
-        report.expect("the demo comes to its end", "yes", error, false);
+        report.record_check("the demo runs to completion", "yes", error, false);
     }
     let removed = lab.teardown();
-    let left = naru_lab::left_of(&id)?.len();
-    let seen = match removed {
-        Ok(()) => format!("{left} things left"),
+    let leftovers = naru_lab::leftover_resources(&id)?.len();
+    let actual = match removed {
+        Ok(()) => format!("{leftovers} resources left"),
         Err(error) => error.to_string(),
     };
     println!();
-    report.expect("everything is removed", "0 things left", seen, left == 0);
-    println!("   {:.0} s in all.", began.elapsed().as_secs_f64());
-    report.finish()
+    report.record_check(
+        "everything is removed",
+        "0 resources left",
+        actual,
+        leftovers == 0,
+    );
+    println!("   {:.0} s in total.", start_time.elapsed().as_secs_f64());
+    report.print_summary()
 }
 
-/// Steps three to six.
-fn steps(lab: &Lab, naru: &Path, stay: bool, report: &mut Report) -> anyhow::Result<()> {
-    heading(3, "The agent on nuc01, with ordinary Kubernetes YAML");
+/// Runs steps 3 to 6, which need a running lab.
+fn run_steps_in_lab(
+    lab: &Lab,
+    naru: &Path,
+    interactive: bool,
+    report: &mut Report,
+) -> anyhow::Result<()> {
+    print_heading(3, "The agent on nuc01, with ordinary Kubernetes YAML");
     let service = ServiceSpec::nest_server();
     let manifests = Manifests::create(lab.dir().join("manifests"))?;
-    manifests.service(&service)?;
-    manifests.endpoints(&service, &lab.topology().pods)?;
-    let yaml = service.yaml().replace('\n', "\n     ");
+    manifests.write_service(&service)?;
+    manifests.write_endpoints(&service, &lab.topology().pods)?;
+    let yaml = service.to_yaml().replace('\n', "\n     ");
     println!("     {}", yaml.trim_end());
     println!("   and an EndpointSlice with the five pods.");
-    let began = Instant::now();
-    let agent = lab.agent(NODE, AgentOptions::new(naru).manifests(&manifests))?;
-    let took = began.elapsed().as_millis();
-    println!("   The agent is ready after {took} ms.");
+    let start_time = Instant::now();
+    let agent = lab.start_agent(
+        AGENT_NODE,
+        AgentOptions::new(naru).with_manifests(&manifests),
+    )?;
+    let elapsed = start_time.elapsed().as_millis();
+    println!("   The agent is ready after {elapsed} ms.");
     let demo = Demo {
         lab,
         service,
@@ -88,27 +106,27 @@ fn steps(lab: &Lab, naru: &Path, stay: bool, report: &mut Report) -> anyhow::Res
         client: lab.client(),
     };
 
-    heading(4, "The client asks");
-    demo.arp(report)?;
-    demo.distribution(report)?;
-    heading(5, "A pod dies; then the agent dies");
+    print_heading(4, "The client sends requests");
+    demo.check_arp_resolution(report)?;
+    demo.check_request_distribution(report)?;
+    print_heading(5, "A pod dies; then the agent dies");
     let to = (demo.service.address, demo.service.port).into();
-    let open = HeldOpen::open(demo.client.namespace(), to, OPEN)?;
-    let victim = demo.pod_dies(&open, report)?;
-    demo.agent_dies(&open, &victim, report)?;
-    drop(open);
-    heading(6, if stay { "Live" } else { "The end" });
-    if stay {
+    let long_lived = LongLivedConnections::open(demo.client.namespace(), to, CONNECTION_COUNT)?;
+    let victim = demo.check_pod_failure(&long_lived, report)?;
+    demo.check_agent_restart(&long_lived, &victim, report)?;
+    drop(long_lived);
+    print_heading(6, if interactive { "Live" } else { "The end" });
+    if interactive {
         let background = LoadOptions {
             connections: 2,
-            pause: Duration::from_millis(10),
-            limit: Duration::MAX,
+            request_delay: Duration::from_millis(10),
+            max_duration: Duration::MAX,
             ..LoadOptions::default()
         };
-        let load = demo.client.load(&demo.service.url("/"), background);
-        let shown = demo.agent.command(&["top"]).status();
-        report.expect_all_answered("requests while `naru top` was shown", &load.stop()?);
-        shown?;
+        let load = demo.client.start_load(&demo.service.url("/"), background);
+        let top_status = demo.agent.cli_command(&["top"]).status();
+        report.check_all_succeeded("requests while `naru top` was shown", &load.stop()?);
+        top_status?;
     }
     demo.agent.detach()?;
     println!("   The agent is stopped and detached.");
@@ -124,163 +142,214 @@ struct Demo<'lab> {
 }
 
 impl Demo<'_> {
-    fn arp(&self, report: &mut Report) -> anyhow::Result<()> {
+    fn check_arp_resolution(&self, report: &mut Report) -> anyhow::Result<()> {
         let mac = |bytes: [u8; 6]| bytes.map(|byte| format!("{byte:02x}")).join(":");
-        let expected = mac(self.lab.node(NODE).mac(UPLINK)?);
-        let seen = self.client.resolve(self.service.address.into());
-        let seen = seen.map_or_else(|error| error.to_string(), mac);
-        let held = seen == expected;
-        let what = format!("{} resolves by ARP to {NODE}", self.service.address);
-        report.expect(what, expected, seen, held);
+        let expected = mac(self.lab.netns(AGENT_NODE).mac_address(UPLINK)?);
+        let actual = self.client.resolve_mac(self.service.address.into());
+        let actual = actual.map_or_else(|error| error.to_string(), mac);
+        let passed = actual == expected;
+        let description = format!("{} resolves by ARP to {AGENT_NODE}", self.service.address);
+        report.record_check(description, expected, actual, passed);
         Ok(())
     }
 
-    /// Ten requests by round robin, a thousand by Maglev.
-    fn distribution(&self, report: &mut Report) -> anyhow::Result<()> {
+    /// Checks the distribution over the pods of ten requests with round robin, then of a thousand
+    /// requests with Maglev.
+    fn check_request_distribution(&self, report: &mut Report) -> anyhow::Result<()> {
         let url = self.service.url("/");
-        println!("   Ten requests, each on a connection of its own:");
-        let ten = self.client.many(&url, 10)?;
-        let order = in_order(&ten);
+        println!("   Ten requests, each on a new connection:");
+        let responses = self.client.get_many(&url, 10)?;
+        let order = bodies_or_errors(&responses);
         for (number, pod) in order.iter().enumerate() {
             println!("   {:>4}  {pod}", number + 1);
         }
-        let in_turn = Tally::of(&ten);
+        let round_robin = RequestStats::from_results(&responses);
         let pods = &self.lab.topology().pods;
-        let twice = pods.iter().all(|pod| of(&in_turn, &pod.name) == 2);
-        let turns = order[..5] == order[5..];
-        let seen = match (twice, turns) {
+        let twice = pods
+            .iter()
+            .all(|pod| responses_from_pod(&round_robin, &pod.name) == 2);
+        let order_repeats = order[..5] == order[5..];
+        let actual = match (twice, order_repeats) {
             (true, true) => "twice each, in turn".to_owned(),
             (true, false) => "twice each, in another order".to_owned(),
-            _ => spread(&in_turn, pods),
+            _ => format_distribution(&round_robin, pods),
         };
-        let what = "ten requests by round robin";
-        report.expect(what, "twice each, in turn", seen, twice && turns);
+        let description = "ten requests by round robin";
+        report.record_check(
+            description,
+            "twice each, in turn",
+            actual,
+            twice && order_repeats,
+        );
 
         println!("\n   Now the annotation naru.dev/algorithm: maglev, and a thousand requests.");
-        let maglev = self.service.clone().by(Algorithm::Maglev);
-        self.manifests.service(&maglev)?;
-        self.in_force("the service is balanced by Maglev", || {
-            let services = self.agent.json(&["services"])?;
+        let maglev = self.service.clone().with_algorithm(Algorithm::Maglev);
+        self.manifests.write_service(&maglev)?;
+        self.wait_until_applied("the service is balanced by Maglev", || {
+            let services = self.agent.run_cli_json(&["services"])?;
             Ok(services[0]["algorithm"] == Algorithm::Maglev.name())
         })?;
-        let hashed = Tally::of(&self.client.many(&url, 1000)?);
-        let tallies = [("round robin", &in_turn), ("Maglev", &hashed)];
-        println!("{}", counts(self.lab.topology(), &tallies));
-        report.expect_all_answered("a thousand requests by Maglev", &hashed);
-        let everyone = pods.iter().all(|pod| of(&hashed, &pod.name) > 0);
-        let seen = spread(&hashed, pods);
-        report.expect("pods that Maglev uses", "all five", seen, everyone);
+        let hashed = RequestStats::from_results(&self.client.get_many(&url, 1000)?);
+        let columns = [("round robin", &round_robin), ("Maglev", &hashed)];
+        println!("{}", response_count_table(self.lab.topology(), &columns));
+        report.check_all_succeeded("a thousand requests by Maglev", &hashed);
+        let all_pods_used = pods
+            .iter()
+            .all(|pod| responses_from_pod(&hashed, &pod.name) > 0);
+        let actual = format_distribution(&hashed, pods);
+        report.record_check("pods that Maglev uses", "all five", actual, all_pods_used);
         Ok(())
     }
 
-    /// Kills a pod that has connections, on another node than the agent's.
-    fn pod_dies(&self, open: &HeldOpen, report: &mut Report) -> anyhow::Result<PodSpec> {
-        let connections = open.so_far();
-        println!("   Open connections: {}", by_pod(&connections));
+    /// Kills a pod that has open connections and is not on the agent's node, and checks that other
+    /// traffic is unaffected. Returns the killed pod.
+    fn check_pod_failure(
+        &self,
+        long_lived: &LongLivedConnections,
+        report: &mut Report,
+    ) -> anyhow::Result<PodSpec> {
+        let connections = long_lived.snapshot();
+        println!(
+            "   Open connections: {}",
+            format_connections_by_pod(&connections)
+        );
         let pods = &self.lab.topology().pods;
-        let used = |pod: &&PodSpec| connections.iter().any(|it| it.pod == pod.name);
-        let victim = pods.iter().filter(|pod| pod.node != NODE).find(used);
+        let has_connections = |pod: &&PodSpec| {
+            connections
+                .iter()
+                .any(|connection| connection.pod == pod.name)
+        };
+        let victim = pods
+            .iter()
+            .filter(|pod| pod.node != AGENT_NODE)
+            .find(has_connections);
         let victim = victim.context("no connection goes to a pod on another node")?;
         println!(
             "   {} on {} is killed and taken out of the EndpointSlice.",
             victim.name, victim.node
         );
         self.lab.pod(&victim.name).kill()?;
-        let left = pods.iter().filter(|pod| *pod != victim);
-        self.manifests.endpoints(&self.service, left)?;
-        self.in_force("the dead pod is no backend", || {
-            let backends = self.agent.json(&["backends"])?;
+        let remaining_pods = pods.iter().filter(|pod| *pod != victim);
+        self.manifests
+            .write_endpoints(&self.service, remaining_pods)?;
+        self.wait_until_applied("the dead pod is no longer a ready backend", || {
+            let backends = self.agent.run_cli_json(&["backends"])?;
             let mut backends = backends.as_array().into_iter().flatten();
-            // The agent may list it while it drains.
-            let is_ready = |it: &Value| it["name"] == victim.name && it["condition"] == "ready";
+            // The agent may still list the backend while it is draining.
+            let is_ready =
+                |backend: &Value| backend["name"] == victim.name && backend["condition"] == "ready";
             Ok(!backends.any(is_ready))
         })?;
 
-        let after = Tally::of(&self.client.many(&self.service.url("/"), 300)?);
-        report.expect_all_answered("requests after the change", &after);
-        let late = of(&after, &victim.name);
-        report.expect("answers of the dead pod", 0, late, late == 0);
-        sleep(SILENT);
-        expect_alive(
-            "connections to the other pods live on",
-            open,
+        let after = RequestStats::from_results(&self.client.get_many(&self.service.url("/"), 300)?);
+        report.check_all_succeeded("requests after the change", &after);
+        let dead_pod_responses = responses_from_pod(&after, &victim.name);
+        report.record_check(
+            "responses from the dead pod",
+            0,
+            dead_pod_responses,
+            dead_pod_responses == 0,
+        );
+        sleep(MAX_IDLE);
+        check_connections_alive(
+            "connections to the other pods survive",
+            long_lived,
             victim,
             report,
         );
         Ok(victim.clone())
     }
 
-    /// Kills the agent while requests are made, and starts it again.
-    fn agent_dies(
+    /// Kills and restarts the agent under load, and checks that no request or connection fails.
+    fn check_agent_restart(
         &self,
-        open: &HeldOpen,
-        gone: &PodSpec,
+        long_lived: &LongLivedConnections,
+        killed_pod: &PodSpec,
         report: &mut Report,
     ) -> anyhow::Result<()> {
         println!("\n   Requests on four connections at a time; the agent is killed (SIGKILL).");
         let url = self.service.url("/");
-        let load = self.client.load(&url, LoadOptions::default());
+        let load = self.client.start_load(&url, LoadOptions::default());
         sleep(Duration::from_secs(1));
         self.agent.kill()?;
-        let killed = load.so_far().ok;
+        let succeeded_at_kill = load.snapshot().succeeded;
         sleep(Duration::from_secs(2));
-        let alone = load.so_far().ok - killed;
-        println!("   {alone} answers without any agent; now it starts again.");
+        let without_agent = load.snapshot().succeeded - succeeded_at_kill;
+        println!("   {without_agent} responses while no agent was running; restarting the agent.");
         let restarted = self.agent.restart();
         sleep(Duration::from_secs(1));
-        let tally = load.stop()?;
+        let stats = load.stop()?;
         restarted?;
-        let slowest = tally.slowest.as_millis();
-        println!("   The slowest answer took {slowest} ms.");
-        report.expect_all_answered("requests while the agent was killed and restarted", &tally);
-        expect_alive(
-            "connections live on under the new agent",
-            open,
-            gone,
+        let slowest = stats.max_latency.as_millis();
+        println!("   The slowest response took {slowest} ms.");
+        report.check_all_succeeded("requests while the agent was killed and restarted", &stats);
+        check_connections_alive(
+            "connections survive the agent restart",
+            long_lived,
+            killed_pod,
             report,
         );
         Ok(())
     }
 
-    /// Waits until a change is in force, and tells how long that took.
-    fn in_force(&self, what: &str, so: impl Fn() -> naru_lab::Result<bool>) -> anyhow::Result<()> {
-        let began = Instant::now();
-        until(IN_FORCE, || match so()? {
+    /// Waits until `is_applied` returns true, and prints how long the agent took to apply the
+    /// change.
+    fn wait_until_applied(
+        &self,
+        description: &str,
+        is_applied: impl Fn() -> naru_lab::Result<bool>,
+    ) -> anyhow::Result<()> {
+        let start_time = Instant::now();
+        retry_until_ok(APPLY_TIMEOUT, || match is_applied()? {
             true => Ok(()),
-            false => bail!("{IN_FORCE:?} after the manifest was written, not yet: {what}"),
+            false => bail!("timed out after {APPLY_TIMEOUT:?} waiting until {description}"),
         })?;
-        println!("   In force after {} ms.", began.elapsed().as_millis());
+        println!("   Applied after {} ms.", start_time.elapsed().as_millis());
         Ok(())
     }
 }
 
-/// Expects all connections to live but those of a pod that is gone.
-fn expect_alive(what: &str, open: &HeldOpen, gone: &PodSpec, report: &mut Report) {
-    let mut others = open.so_far();
-    others.retain(|it| it.pod != gone.name);
-    println!("   Open connections: {}", by_pod(&others));
-    let dead: Vec<&Connection> = others.iter().filter(|it| !it.is_alive(SILENT)).collect();
-    let (all, alive) = (others.len(), others.len() - dead.len());
-    report.expect(what, format!("all {all}"), alive, dead.is_empty());
+/// Checks that all long-lived connections are alive, except those to the killed pod.
+fn check_connections_alive(
+    description: &str,
+    long_lived: &LongLivedConnections,
+    killed_pod: &PodSpec,
+    report: &mut Report,
+) {
+    let mut others = long_lived.snapshot();
+    others.retain(|connection| connection.pod != killed_pod.name);
+    println!(
+        "   Open connections: {}",
+        format_connections_by_pod(&others)
+    );
+    let dead: Vec<&ConnectionStatus> = others
+        .iter()
+        .filter(|connection| !connection.is_alive(MAX_IDLE))
+        .collect();
+    let (total, alive) = (others.len(), others.len() - dead.len());
+    report.record_check(description, format!("all {total}"), alive, dead.is_empty());
     for connection in dead {
-        let why = connection.ended.as_deref().unwrap_or("silent");
-        println!("     to {}: {why}", connection.pod);
+        let reason = connection
+            .close_reason
+            .as_deref()
+            .unwrap_or("no data received");
+        println!("     to {}: {reason}", connection.pod);
     }
 }
 
-/// Living connections of all, by pod.
-fn by_pod(open: &[Connection]) -> String {
+/// Formats the number of live connections to each pod.
+fn format_connections_by_pod(connections: &[ConnectionStatus]) -> String {
     let mut pods: BTreeMap<&str, u32> = BTreeMap::new();
-    for connection in open {
-        *pods.entry(&connection.pod).or_default() += u32::from(connection.is_alive(SILENT));
+    for connection in connections {
+        *pods.entry(&connection.pod).or_default() += u32::from(connection.is_alive(MAX_IDLE));
     }
     let counts = pods.iter().map(|(pod, alive)| format!("{pod} {alive}"));
     counts.collect::<Vec<_>>().join(", ")
 }
 
-/// From the least used pod to the most used.
-fn spread(tally: &Tally, pods: &[PodSpec]) -> String {
-    let counts = || pods.iter().map(|pod| of(tally, &pod.name));
+/// Formats how many pods got requests, and the minimum and maximum request count per pod.
+fn format_distribution(stats: &RequestStats, pods: &[PodSpec]) -> String {
+    let counts = || pods.iter().map(|pod| responses_from_pod(stats, &pod.name));
     let used = counts().filter(|count| *count > 0).count();
     let (least, most) = (counts().min().unwrap_or(0), counts().max().unwrap_or(0));
     format!("{used} of {}, {least} to {most} requests each", pods.len())

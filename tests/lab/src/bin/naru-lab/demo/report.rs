@@ -1,81 +1,86 @@
-//! What the demo prints: headings, pictures, and what was expected and seen.
+//! Formats the demo's output: headings, the topology diagram, and the expected and actual result of
+//! each check.
 
 use std::fmt::Display;
 
 use anyhow::ensure;
 use comfy_table::presets::UTF8_FULL_CONDENSED;
 use comfy_table::{Cell, Color, ContentArrangement, Table};
-use naru_lab::{Answer, Tally, Topology};
+use naru_lab::{PodResponse, RequestStats, Topology};
 
-/// What was expected of the balancer, and what it did.
+/// The results of all checks that the demo has run.
 #[derive(Default)]
-pub(super) struct Report(Vec<Expectation>);
+pub(super) struct Report(Vec<CheckResult>);
 
-struct Expectation {
-    what: String,
+struct CheckResult {
+    description: String,
     expected: String,
-    seen: String,
-    held: bool,
+    actual: String,
+    passed: bool,
 }
 
 impl Report {
-    /// Records and prints one expectation.
-    pub(super) fn expect(
+    /// Records and prints the result of one check.
+    pub(super) fn record_check(
         &mut self,
-        what: impl Display,
+        description: impl Display,
         expected: impl Display,
-        seen: impl Display,
-        held: bool,
+        actual: impl Display,
+        passed: bool,
     ) {
-        println!("   {} {what}: {seen}", if held { "✓" } else { "✗" });
-        if !held {
+        println!(
+            "   {} {description}: {actual}",
+            if passed { "✓" } else { "✗" }
+        );
+        if !passed {
             println!("     expected: {expected}");
         }
-        // The rest, such as a log, has been printed above.
-        let first = seen.to_string().lines().next().map(str::to_owned);
-        self.0.push(Expectation {
-            what: what.to_string(),
+        // Keep only the first line for the summary. The full text, such as a log, was printed
+        // above.
+        let first = actual.to_string().lines().next().map(str::to_owned);
+        self.0.push(CheckResult {
+            description: description.to_string(),
             expected: expected.to_string(),
-            seen: first.unwrap_or_default(),
-            held,
+            actual: first.unwrap_or_default(),
+            passed,
         });
     }
 
-    /// Records that these requests were all answered; tells of the failures.
-    pub(super) fn expect_all_answered(&mut self, what: &str, tally: &Tally) {
-        let seen = format!("{} answered, {} failed", tally.ok, tally.failed);
-        let all = tally.failed == 0 && tally.ok > 0;
-        self.expect(what, "every one answered", seen, all);
-        for failure in &tally.failures {
+    /// Records a check that all requests succeeded, and prints any failures.
+    pub(super) fn check_all_succeeded(&mut self, description: &str, stats: &RequestStats) {
+        let actual = format!("{} answered, {} failed", stats.succeeded, stats.failed);
+        let passed = stats.failed == 0 && stats.succeeded > 0;
+        self.record_check(description, "all answered", actual, passed);
+        for failure in &stats.failures {
             println!("     {failure}");
         }
     }
 
-    /// Prints the table that the demo ends with; fails with what did not hold.
-    pub(super) fn finish(self) -> anyhow::Result<()> {
-        let mut shown = table(&["", "what", "expected", "seen"]);
+    /// Prints the summary table. Returns an error that lists the failed checks, if any.
+    pub(super) fn print_summary(self) -> anyhow::Result<()> {
+        let mut output = new_table(&["", "check", "expected", "actual"]);
         let mut failed = Vec::new();
-        for it in &self.0 {
-            let mark = match it.held {
+        for check in &self.0 {
+            let mark = match check.passed {
                 true => Cell::new("ok").fg(Color::Green),
                 false => Cell::new("NO").fg(Color::Red),
             };
-            shown.add_row([
+            output.add_row([
                 mark,
-                (&it.what).into(),
-                (&it.expected).into(),
-                (&it.seen).into(),
+                (&check.description).into(),
+                (&check.expected).into(),
+                (&check.actual).into(),
             ]);
-            failed.extend((!it.held).then_some(&*it.what));
+            failed.extend((!check.passed).then_some(&*check.description));
         }
-        println!("\n{shown}");
-        ensure!(failed.is_empty(), "did not hold: {}", failed.join("; "));
+        println!("\n{output}");
+        ensure!(failed.is_empty(), "failed checks: {}", failed.join("; "));
         Ok(())
     }
 }
 
-/// A table in the demo's style.
-pub(super) fn table(header: &[&str]) -> Table {
+/// Creates an empty table with the given header in the demo's style.
+pub(super) fn new_table(header: &[&str]) -> Table {
     let mut table = Table::new();
     table
         .load_style(UTF8_FULL_CONDENSED)
@@ -84,64 +89,72 @@ pub(super) fn table(header: &[&str]) -> Table {
     table
 }
 
-/// The heading of a step.
-pub(super) fn heading(number: u32, text: &str) {
+/// Prints the numbered heading of a demo step.
+pub(super) fn print_heading(number: u32, text: &str) {
     let line = "━".repeat(70usize.saturating_sub(text.len()));
     println!("\n━━ {number}  {text} {line}");
 }
 
-/// Machines side by side on their LAN, each with its pods below it.
-pub(super) fn picture(topology: &Topology) -> String {
+/// Draws the machines side by side on their LAN, with each node's pods below it.
+pub(super) fn draw_topology(topology: &Topology) -> String {
     const WIDTH: usize = 21;
     let clients = topology.clients.iter();
-    let clients = clients.map(|it| vec![it.name.clone(), it.address.to_string()]);
+    let clients = clients.map(|client| vec![client.name.clone(), client.address.to_string()]);
     let nodes = topology.nodes.iter().map(|node| {
         let pods = topology.pods.iter().filter(|pod| pod.node == node.name);
         let mut column = vec![node.name.clone(), node.address.to_string()];
-        column.push(node.pod_net.to_string());
+        column.push(node.pod_cidr.to_string());
         column.extend(pods.map(|pod| pod.name.clone()));
         column
     });
     let columns: Vec<Vec<String>> = clients.chain(nodes).collect();
     let row = |cell: &dyn Fn(&Vec<String>) -> String| {
-        let cells = columns.iter().map(|it| format!("{:<WIDTH$}", cell(it)));
+        let cells = columns
+            .iter()
+            .map(|column| format!("{:<WIDTH$}", cell(column)));
         format!("   {}\n", cells.collect::<String>().trim_end())
     };
     let line = |number| row(&|column| column.get(number).cloned().unwrap_or_default());
     let wire = format!("──┴{}", "─".repeat(WIDTH - 3)).repeat(columns.len());
-    let mut drawn = line(0) + &line(1) + &row(&|_| "  │".to_owned());
-    drawn += &format!("   {wire} {}\n", topology.lan);
+    let mut diagram = line(0) + &line(1) + &row(&|_| "  │".to_owned());
+    diagram += &format!("   {wire} {}\n", topology.lan_subnet);
     let longest = columns.iter().map(Vec::len).max().unwrap_or(0);
-    drawn + &(2..longest).map(line).collect::<String>()
+    diagram + &(2..longest).map(line).collect::<String>()
 }
 
-/// Counts by pod, one column a tally.
-pub(super) fn counts(topology: &Topology, tallies: &[(&str, &Tally)]) -> Table {
-    let names = tallies.iter().map(|(name, _)| *name);
-    let mut shown = table(&["pod", "node"].into_iter().chain(names).collect::<Vec<_>>());
+/// Builds a table of response counts with one row per pod and one column per series of requests.
+pub(super) fn response_count_table(
+    topology: &Topology,
+    columns: &[(&str, &RequestStats)],
+) -> Table {
+    let names = columns.iter().map(|(name, _)| *name);
+    let mut output = new_table(&["pod", "node"].into_iter().chain(names).collect::<Vec<_>>());
     for pod in &topology.pods {
-        let counts = tallies.iter().map(|(_, it)| of(it, &pod.name).to_string());
-        shown.add_row(
+        let counts = columns
+            .iter()
+            .map(|(_, stats)| responses_from_pod(stats, &pod.name).to_string());
+        output.add_row(
             [pod.name.clone(), pod.node.clone()]
                 .into_iter()
                 .chain(counts),
         );
     }
-    shown
+    output
 }
 
-/// How many a pod has answered.
-pub(super) fn of(tally: &Tally, pod: &str) -> u64 {
-    tally.by_pod.get(pod).copied().unwrap_or(0)
+/// Returns the number of responses from `pod`.
+pub(super) fn responses_from_pod(stats: &RequestStats, pod: &str) -> u64 {
+    stats.responses_by_pod.get(pod).copied().unwrap_or(0)
 }
 
-/// The answers as a list of pods; what was not answered as why.
-pub(super) fn in_order(answers: &[naru_lab::Result<Answer>]) -> Vec<String> {
-    let text = |answer: &naru_lab::Result<Answer>| match answer {
-        Ok(answer) => answer.body.clone(),
+/// Returns the body of each response, which is the pod's name, or the error message if the request
+/// failed.
+pub(super) fn bodies_or_errors(responses: &[naru_lab::Result<PodResponse>]) -> Vec<String> {
+    let text = |response: &naru_lab::Result<PodResponse>| match response {
+        Ok(response) => response.body.clone(),
         Err(error) => error.to_string(),
     };
-    answers.iter().map(text).collect()
+    responses.iter().map(text).collect()
 }
 
 #[cfg(test)]
@@ -149,12 +162,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_picture_shows_every_machine_and_pod() {
-        let nuc = Topology::nuc();
-        let drawn = picture(&nuc);
+    fn topology_diagram_shows_every_node_address_and_pod_name() {
+        let nuc = Topology::three_nodes_five_pods();
+        let diagram = draw_topology(&nuc);
         let nodes = nuc.nodes.iter().map(|node| node.address.to_string());
         for name in nodes.chain(nuc.pods.iter().map(|pod| pod.name.clone())) {
-            assert!(drawn.contains(&name), "no {name} in\n{drawn}");
+            assert!(diagram.contains(&name), "no {name} in\n{diagram}");
         }
     }
 }

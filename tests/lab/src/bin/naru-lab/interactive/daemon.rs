@@ -1,4 +1,4 @@
-//! The process that owns a lab, and does what it is told.
+//! The daemon that owns an interactive lab and executes requests from the `lab` subcommands.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -8,89 +8,96 @@ use std::path::Path;
 use std::time::Instant;
 
 use anyhow::{Context, bail};
-use naru_lab::KubeProxy;
+use naru_lab::KubeProxyMode;
 
-use super::lab_info::{self, Record};
-use super::managed_cluster::{self, Kept};
+use super::lab_info::{self, LabInfo};
+use super::managed_cluster::{self, ManagedCluster};
 use super::output;
 use super::protocol::{Reply, Request};
-use super::{Parts, Wanted};
+use super::{KubernetesFiles, LabConfig};
 
-/// Makes the lab, and keeps it until it is told to take it down.
-pub(super) fn run(naru: &Path, cluster: &Parts, wanted: &Wanted) -> anyhow::Result<()> {
-    let name = wanted.name.text();
-    let Some(_lock) = lab_info::lock(name)? else {
+/// Creates the lab and serves requests on a Unix socket until it receives `Down`.
+pub(super) fn run(
+    naru: &Path,
+    kubernetes_files: &KubernetesFiles,
+    config: &LabConfig,
+) -> anyhow::Result<()> {
+    let name = config.name.as_str();
+    let Some(_lock) = lab_info::try_lock_daemon(name)? else {
         bail!("a lab {name} already exists");
     };
-    let kept = managed_cluster::make(naru, cluster, wanted)?;
-    let record = Record::of(name, naru, &*kept)?;
+    let cluster = managed_cluster::start_cluster(naru, kubernetes_files, config)?;
+    let info = LabInfo::from_cluster(name, naru, &*cluster)?;
     let listener =
-        UnixListener::bind(&record.socket).with_context(|| record.socket.display().to_string())?;
-    fs::set_permissions(&record.socket, fs::Permissions::from_mode(0o600))?;
-    record.publish()?;
+        UnixListener::bind(&info.socket).with_context(|| info.socket.display().to_string())?;
+    fs::set_permissions(&info.socket, fs::Permissions::from_mode(0o600))?;
+    info.save()?;
     for stream in listener.incoming() {
         let stream = stream.context("waiting for a command")?;
-        let request = read(&stream);
+        let request = read_request(&stream);
         if let Ok(Request::Down) = request {
-            let began = Instant::now();
-            let removed = kept.teardown();
-            let took = began.elapsed().as_secs_f64();
-            let reply = removed.map(|()| format!("lab {name} is removed, {took:.1} s"));
-            return answer(&stream, reply.map_err(Into::into));
+            let start_time = Instant::now();
+            let removed = cluster.teardown();
+            let elapsed = start_time.elapsed().as_secs_f64();
+            let reply = removed.map(|()| format!("lab {name} is removed, {elapsed:.1} s"));
+            return write_reply(&stream, reply.map_err(Into::into));
         }
-        // Who asked may be gone: that is no reason for the lab to end.
-        let _ = answer(&stream, request.and_then(|it| act(&*kept, &it)));
+        // Ignore write errors: a client that has disconnected must not stop the lab.
+        let _ = write_reply(
+            &stream,
+            request.and_then(|request| handle_request(&*cluster, &request)),
+        );
     }
     Ok(())
 }
 
-fn read(stream: &UnixStream) -> anyhow::Result<Request> {
+fn read_request(stream: &UnixStream) -> anyhow::Result<Request> {
     let mut line = String::new();
     BufReader::new(stream).read_line(&mut line)?;
     Ok(serde_json::from_str(&line)?)
 }
 
-fn answer(mut stream: &UnixStream, reply: anyhow::Result<String>) -> anyhow::Result<()> {
+fn write_reply(mut stream: &UnixStream, reply: anyhow::Result<String>) -> anyhow::Result<()> {
     let reply: Reply = reply.map_err(|error| format!("{error:#}"));
     writeln!(stream, "{}", serde_json::to_string(&reply)?)?;
     Ok(())
 }
 
-fn act(kept: &dyn Kept, request: &Request) -> anyhow::Result<String> {
+fn handle_request(cluster: &dyn ManagedCluster, request: &Request) -> anyhow::Result<String> {
     Ok(match request {
         Request::Cut { node } => {
-            kept.lab().cut(node)?;
+            cluster.lab().unplug_cable(node)?;
             format!("{node}: the cable is unplugged")
         }
-        Request::Heal { node } if kept.is_off(node) => {
+        Request::Heal { node } if cluster.is_powered_off(node) => {
             bail!("{node} has no power: `lab on {node}`")
         }
         Request::Heal { node } => {
-            kept.lab().heal(node)?;
+            cluster.lab().replug_cable(node)?;
             format!("{node}: the cable is plugged in again")
         }
         Request::Off { node } => {
-            kept.off(node)?;
+            cluster.power_off(node)?;
             format!(
                 "{node} has no power: its agent and pods have stopped, and its kernel state is \
                      gone"
             )
         }
-        Request::On { node } if !kept.is_off(node) => bail!("{node} has power"),
+        Request::On { node } if !cluster.is_powered_off(node) => bail!("{node} has power"),
         Request::On { node } => {
-            let began = Instant::now();
-            kept.on(node)?;
-            let took = began.elapsed().as_secs_f64();
-            format!("{node} is on again; its agent was ready after {took:.1} s")
+            let start_time = Instant::now();
+            cluster.power_on(node)?;
+            let elapsed = start_time.elapsed().as_secs_f64();
+            format!("{node} is on again; its agent was ready after {elapsed:.1} s")
         }
         Request::KubeProxy { mode } => {
-            kept.set_kube_proxy(*mode)?;
+            cluster.set_kube_proxy(*mode)?;
             match mode {
-                KubeProxy::None => "kube-proxy and its rules are removed".to_owned(),
+                KubeProxyMode::None => "kube-proxy and its rules are removed".to_owned(),
                 mode => format!("kube-proxy runs in {} mode", mode.name()),
             }
         }
-        Request::Status => output::status(kept)?,
+        Request::Status => output::format_status(cluster)?,
         Request::Down => String::new(),
     })
 }

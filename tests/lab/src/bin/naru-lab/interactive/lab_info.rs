@@ -1,7 +1,7 @@
-//! What there is to know of a lab that is up: where it is, and whether it is kept.
+//! The files through which `lab` subcommands find a running lab and check that its daemon is alive.
 //!
-//! `/run/naru-lab/up-NAME.json` is the record, `up-NAME.lock` is locked by the keeper for
-//! as long as it lives, `up-NAME.log` is what it says.
+//! `/run/naru-lab/up-NAME.json` describes the lab. The daemon holds a lock on `up-NAME.lock` for
+//! its lifetime, and logs to `up-NAME.log`.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -13,65 +13,78 @@ use anyhow::{Context, anyhow, bail};
 use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 
-use super::managed_cluster::Kept;
+use super::managed_cluster::ManagedCluster;
 
-const DIR: &str = "/run/naru-lab";
+const RUN_DIR: &str = "/run/naru-lab";
 
-/// A lab that is up.
+/// A description of a running lab, stored as JSON for the `lab` subcommands.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Record {
-    /// What people call it.
+pub(super) struct LabInfo {
+    /// The name that users give on the command line, such as `nuc`.
     pub(super) name: String,
-    /// What it is called in the system.
+    /// The lab ID, which is part of the names of the lab's namespaces and other resources.
     pub(super) id: String,
-    /// Where its keeper listens.
+    /// The path of the daemon's Unix socket.
     pub(super) socket: PathBuf,
-    /// Where `naru` is, and `kubectl`.
+    /// The directories that hold `naru` and `kubectl`, which `lab exec` adds to `PATH`.
     pub(super) program_dirs: Vec<PathBuf>,
-    /// How to reach the API server of a cluster, from its LAN.
+    /// The administrator's kubeconfig, if the lab runs Kubernetes. It works only from inside the
+    /// lab's LAN.
     pub(super) kubeconfig: Option<PathBuf>,
-    /// An address that is served, and its port.
-    pub(super) served: SocketAddr,
-    /// Nodes, clients and pods.
-    pub(super) machines: Vec<Machine>,
+    /// The VIP and port of one Service, for use in example commands.
+    #[serde(rename = "served")]
+    pub(super) example_frontend: SocketAddr,
+    /// All nodes, clients and pods of the lab.
+    pub(super) machines: Vec<MachineInfo>,
 }
 
-/// A node, a client or a pod.
+/// The information that `lab exec` and `lab logs` need about a node, client or pod.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Machine {
+pub(super) struct MachineInfo {
     pub(super) name: String,
     pub(super) namespace: String,
-    /// By which commands on it reach its agent and the API server.
+    /// The environment variables with which commands on this machine find its agent and the API
+    /// server.
     pub(super) environment: BTreeMap<String, PathBuf>,
-    pub(super) log: Option<PathBuf>,
-    /// The file that takes processes in, where those of the node have a cgroup.
-    pub(super) cgroup: Option<PathBuf>,
+    #[serde(rename = "log")]
+    pub(super) log_file: Option<PathBuf>,
+    /// The `cgroup.procs` file of the node's cgroup, if the node has one.
+    #[serde(rename = "cgroup")]
+    pub(super) cgroup_procs_file: Option<PathBuf>,
 }
 
-// === impl Record ===
+// === impl LabInfo ===
 
-impl Record {
-    /// The record of a cluster that is there.
-    pub(super) fn of(name: &str, naru: &Path, kept: &dyn Kept) -> anyhow::Result<Self> {
-        let (lab, topology) = (kept.lab(), kept.lab().topology());
-        let (kubeconfig, programs) = kept.kubernetes().unzip();
+impl LabInfo {
+    /// Builds the description of a running cluster.
+    pub(super) fn from_cluster(
+        name: &str,
+        naru: &Path,
+        cluster: &dyn ManagedCluster,
+    ) -> anyhow::Result<Self> {
+        let (lab, topology) = (cluster.lab(), cluster.lab().topology());
+        let (kubeconfig, programs) = cluster.kubeconfig_and_bin_dir().unzip();
         let mut machines = Vec::new();
-        let nodes = topology.nodes.iter().map(|it| &it.name);
-        let clients = topology.clients.iter().map(|it| &it.name);
-        let pods = topology.pods.iter().map(|it| &it.name);
+        let nodes = topology.nodes.iter().map(|node| &node.name);
+        let clients = topology.clients.iter().map(|client| &client.name);
+        let pods = topology.pods.iter().map(|pod| &pod.name);
         for name in nodes.chain(clients).chain(pods) {
             let mut environment = BTreeMap::new();
-            environment.extend(kubeconfig.clone().map(|it| ("KUBECONFIG".to_owned(), it)));
-            environment.extend(kept.environment(name).unwrap_or_default());
+            environment.extend(
+                kubeconfig
+                    .clone()
+                    .map(|path| ("KUBECONFIG".to_owned(), path)),
+            );
+            environment.extend(cluster.cli_environment(name).unwrap_or_default());
             let mut pods = lab.pods().iter();
-            let pod = pods.find(|it| it.name() == name);
-            let log = kept.log(name);
-            machines.push(Machine {
+            let pod = pods.find(|pod| pod.name() == name);
+            let log = cluster.agent_log_file(name);
+            machines.push(MachineInfo {
                 name: name.clone(),
-                namespace: lab.node(name).name().to_owned(),
+                namespace: lab.netns(name).name().to_owned(),
                 environment,
-                log: log.or_else(|| Some(pod?.log_file().to_owned())),
-                cgroup: kept.cgroup(name),
+                log_file: log.or_else(|| Some(pod?.log_file().to_owned())),
+                cgroup_procs_file: cluster.cgroup_procs_file(name),
             });
         }
         let naru = naru.parent().unwrap_or(Path::new("/")).to_owned();
@@ -81,31 +94,31 @@ impl Record {
             socket: lab.dir().join("keeper.sock"),
             program_dirs: [naru].into_iter().chain(programs).collect(),
             kubeconfig,
-            served: kept.served(),
+            example_frontend: cluster.example_frontend(),
             machines,
         })
     }
 
-    /// The lab of this name, or the only one.
+    /// Loads the description of the named lab or, without a name, of the only running lab.
     pub(super) fn find(name: Option<&str>) -> anyhow::Result<Self> {
-        let none = || anyhow!("there is no lab: `cargo xtask lab up nuc` creates one");
+        let no_lab = || anyhow!("there is no lab: `cargo xtask lab up nuc` creates one");
         if let Some(name) = name {
-            return Self::read(name)?.ok_or_else(none);
+            return Self::load(name)?.ok_or_else(no_lab);
         }
-        let mut all = Vec::new();
+        let mut labs = Vec::new();
         for name in ["nuc", "vxlan"] {
-            all.extend(Self::read(name)?);
+            labs.extend(Self::load(name)?);
         }
-        match all.len() {
-            0 => Err(none()),
-            1 => Ok(all.remove(0)),
+        match labs.len() {
+            0 => Err(no_lab()),
+            1 => Ok(labs.remove(0)),
             _ => bail!("there are two labs: choose one with --lab NAME"),
         }
     }
 
-    /// The lab of this name, where one is up.
-    pub(super) fn read(name: &str) -> anyhow::Result<Option<Self>> {
-        let path = file(name, "json");
+    /// Loads the description of the named lab, or returns `None` if its file does not exist.
+    pub(super) fn load(name: &str) -> anyhow::Result<Option<Self>> {
+        let path = lab_file_path(name, "json");
         match fs::read_to_string(&path) {
             Ok(text) => serde_json::from_str(&text)
                 .map(Some)
@@ -115,24 +128,27 @@ impl Record {
         }
     }
 
-    /// Makes it known, whole or not at all.
-    pub(super) fn publish(&self) -> anyhow::Result<()> {
-        let (path, draft) = (file(&self.name, "json"), file(&self.name, "draft"));
+    /// Writes the description atomically, which tells `lab up` that the lab is ready.
+    pub(super) fn save(&self) -> anyhow::Result<()> {
+        let (path, temp_path) = (
+            lab_file_path(&self.name, "json"),
+            lab_file_path(&self.name, "draft"),
+        );
         let text = serde_json::to_string_pretty(self)?;
-        let mut file = create(&draft)?;
+        let mut file = create_empty_file(&temp_path)?;
         file.write_all(text.as_bytes())?;
-        fs::rename(&draft, &path).with_context(|| path.display().to_string())
+        fs::rename(&temp_path, &path).with_context(|| path.display().to_string())
     }
 
-    /// Whether its keeper lives.
-    pub(super) fn is_kept(&self) -> anyhow::Result<bool> {
-        Ok(lock(&self.name)?.is_none())
+    /// Returns whether the lab's daemon is running, by testing its lock file.
+    pub(super) fn is_daemon_running(&self) -> anyhow::Result<bool> {
+        Ok(try_lock_daemon(&self.name)?.is_none())
     }
 
-    /// Forgets it.
-    pub(super) fn remove(&self) -> anyhow::Result<()> {
-        for what in ["json", "lock", "log"] {
-            let path = file(&self.name, what);
+    /// Removes the lab's description, lock file and log.
+    pub(super) fn remove_files(&self) -> anyhow::Result<()> {
+        for extension in ["json", "lock", "log"] {
+            let path = lab_file_path(&self.name, extension);
             if path.exists() {
                 fs::remove_file(&path).with_context(|| path.display().to_string())?;
             }
@@ -140,20 +156,20 @@ impl Record {
         Ok(())
     }
 
-    /// A machine, by its name.
-    pub(super) fn machine(&self, name: &str) -> anyhow::Result<&Machine> {
-        let found = self.machines.iter().find(|it| it.name == name);
+    /// Returns the node, client or pod with this name.
+    pub(super) fn find_machine(&self, name: &str) -> anyhow::Result<&MachineInfo> {
+        let found = self.machines.iter().find(|machine| machine.name == name);
         found.with_context(|| {
-            let names: Vec<&str> = self.machines.iter().map(|it| &*it.name).collect();
+            let names: Vec<&str> = self.machines.iter().map(|machine| &*machine.name).collect();
             format!("{name} is not in lab {}: {}", self.name, names.join(", "))
         })
     }
 }
 
-/// The keeper's lock, where nobody has it.
-pub(super) fn lock(name: &str) -> anyhow::Result<Option<Flock<File>>> {
-    let path = file(name, "lock");
-    let file = create(&path)?;
+/// Takes the daemon's lock for a lab. Returns `None` if another process holds the lock.
+pub(super) fn try_lock_daemon(name: &str) -> anyhow::Result<Option<Flock<File>>> {
+    let path = lab_file_path(name, "lock");
+    let file = create_empty_file(&path)?;
     match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
         Ok(lock) => Ok(Some(lock)),
         Err((_, nix::errno::Errno::EWOULDBLOCK)) => Ok(None),
@@ -161,19 +177,19 @@ pub(super) fn lock(name: &str) -> anyhow::Result<Option<Flock<File>>> {
     }
 }
 
-/// Where the keeper of a lab says what happens.
-pub(super) fn log(name: &str) -> PathBuf {
-    file(name, "log")
+/// Returns the path of the daemon's log file.
+pub(super) fn daemon_log_path(name: &str) -> PathBuf {
+    lab_file_path(name, "log")
 }
 
-/// Makes a file here, empty.
-pub(super) fn create(path: &Path) -> anyhow::Result<File> {
-    fs::create_dir_all(DIR)
+/// Creates or truncates a file in `/run/naru-lab`, creating the directory if necessary.
+pub(super) fn create_empty_file(path: &Path) -> anyhow::Result<File> {
+    fs::create_dir_all(RUN_DIR)
         .and_then(|()| File::create(path))
         .with_context(|| format!("{}: a lab needs root", path.display()))
 }
 
-fn file(name: &str, what: &str) -> PathBuf {
-    // No lab's id begins so: sweeping leaves these alone.
-    Path::new(DIR).join(format!("up-{name}.{what}"))
+fn lab_file_path(name: &str, extension: &str) -> PathBuf {
+    // No lab ID starts with `up-`, so the cleanup of orphaned labs ignores these files.
+    Path::new(RUN_DIR).join(format!("up-{name}.{extension}"))
 }

@@ -1,4 +1,5 @@
-//! What a keeper keeps: a LAN with manifests, or a cluster of Kubernetes.
+//! The two kinds of cluster that the lab daemon manages: agents that read manifest files, and a
+//! Kubernetes cluster.
 
 use std::{
     collections::BTreeMap,
@@ -10,103 +11,111 @@ use std::{
 use anyhow::{Context, bail};
 use comfy_table::{Table, presets::NOTHING};
 use naru_lab::{
-    Algorithm, Cluster, ClusterOptions, Condition, Kube, KubeOptions, KubeProxy, Lab, Protocol,
-    Result, ServiceSpec, tutorial_services,
+    Algorithm, Cluster, ClusterOptions, KubeCluster, KubeOptions, KubeProxyMode, Lab, MachineState,
+    Protocol, Result, ServiceSpec, tutorial_services,
 };
 
-use super::{Parts, Wanted};
+use super::{KubernetesFiles, LabConfig};
 
-/// A lab with an agent on every node.
-pub(super) trait Kept {
+/// The operations that the lab daemon needs from a cluster, with or without Kubernetes.
+pub(super) trait ManagedCluster {
     fn lab(&self) -> &Lab;
-    /// The number of the agent's process on a node, while it runs.
-    fn agent(&self, node: &str) -> Result<Option<u32>>;
-    /// By which `naru` reaches it.
-    fn environment(&self, node: &str) -> Result<BTreeMap<String, PathBuf>>;
-    /// The file of its log, unless the cluster keeps that.
-    fn log(&self, node: &str) -> Option<PathBuf>;
-    /// The file that takes processes in, where those of a node have a cgroup.
-    fn cgroup(&self, node: &str) -> Option<PathBuf>;
-    fn is_off(&self, node: &str) -> bool;
-    fn off(&self, node: &str) -> Result<()>;
-    fn on(&self, node: &str) -> Result<()>;
-    fn set_kube_proxy(&self, mode: KubeProxy) -> anyhow::Result<()>;
-    /// What is served, and by whom, for people.
-    fn services(&self) -> Result<String>;
-    /// An address that is served, and its port.
-    fn served(&self) -> SocketAddr;
-    /// How to reach the API server, and where `kubectl` is.
-    fn kubernetes(&self) -> Option<(PathBuf, PathBuf)>;
+    /// Returns the PID of a node's agent, or `None` if the agent is not running.
+    fn agent_pid(&self, node: &str) -> Result<Option<u32>>;
+    /// Returns the environment variables with which a `naru` command finds a node's agent.
+    fn cli_environment(&self, node: &str) -> Result<BTreeMap<String, PathBuf>>;
+    /// Returns the log file of a node's agent, or `None` if Kubernetes stores the log.
+    fn agent_log_file(&self, node: &str) -> Option<PathBuf>;
+    /// Returns the `cgroup.procs` file of a node's cgroup, or `None` if the node has no cgroup.
+    fn cgroup_procs_file(&self, node: &str) -> Option<PathBuf>;
+    fn is_powered_off(&self, node: &str) -> bool;
+    fn power_off(&self, node: &str) -> Result<()>;
+    fn power_on(&self, node: &str) -> Result<()>;
+    fn set_kube_proxy(&self, mode: KubeProxyMode) -> anyhow::Result<()>;
+    /// Formats the Services, with their VIP owners or their pods, for `lab status`.
+    fn format_services(&self) -> Result<String>;
+    /// Returns the VIP and port of one Service, for use in example commands.
+    fn example_frontend(&self) -> SocketAddr;
+    /// Returns the kubeconfig path and the directory that holds `kubectl`, or `None` without
+    /// Kubernetes.
+    fn kubeconfig_and_bin_dir(&self) -> Option<(PathBuf, PathBuf)>;
     fn teardown(self: Box<Self>) -> Result<()>;
 }
 
-/// Makes what is wanted.
-pub(super) fn make(naru: &Path, cluster: &Parts, wanted: &Wanted) -> anyhow::Result<Box<dyn Kept>> {
-    if wanted.kubernetes {
-        return Ok(Box::new(kubernetes(naru, cluster, wanted)?));
+/// Starts the cluster that `config` describes.
+pub(super) fn start_cluster(
+    naru: &Path,
+    files: &KubernetesFiles,
+    config: &LabConfig,
+) -> anyhow::Result<Box<dyn ManagedCluster>> {
+    if config.kubernetes {
+        return Ok(Box::new(start_kubernetes_cluster(naru, files, config)?));
     }
     let options = ClusterOptions::new(naru)
-        .owner(wanted.owner())
-        .services(services());
-    Ok(Box::new(Cluster::start(wanted.topology(), &options)?))
+        .with_vip_ownership(config.vip_ownership())
+        .with_services(example_services());
+    Ok(Box::new(Cluster::start(
+        config.topology_with_pods(),
+        &options,
+    )?))
 }
 
-/// The tutorial's service by both transports, and two more addresses: one by Maglev with
-/// direct server return, one as users without pools of their own have it.
-fn services() -> Vec<ServiceSpec> {
+/// Returns the tutorial's TCP and UDP Services, and two more with their own VIPs: one with Maglev
+/// and direct server return, and one with the default settings.
+fn example_services() -> Vec<ServiceSpec> {
     let [tcp, udp] = tutorial_services();
-    let more = |name: &str, last: u8| ServiceSpec {
+    let extra_service = |name: &str, last_octet: u8| ServiceSpec {
         name: name.to_owned(),
-        address: [192, 168, 56, last].into(),
+        address: [192, 168, 56, last_octet].into(),
         ..tcp.clone()
     };
-    let maglev = more("nest-maglev", 12)
-        .by(Algorithm::Maglev)
-        .annotated("naru.dev/mode", "dsr");
-    vec![tcp.clone(), udp, maglev, more("nest-third", 13)]
+    let maglev = extra_service("nest-maglev", 12)
+        .with_algorithm(Algorithm::Maglev)
+        .with_annotation("naru.dev/mode", "dsr");
+    vec![tcp.clone(), udp, maglev, extra_service("nest-third", 13)]
 }
 
-impl Kept for Cluster {
+impl ManagedCluster for Cluster {
     fn lab(&self) -> &Lab {
         self.lab()
     }
 
-    fn agent(&self, node: &str) -> Result<Option<u32>> {
+    fn agent_pid(&self, node: &str) -> Result<Option<u32>> {
         Ok(self.agent(node)?.pid())
     }
 
-    fn environment(&self, node: &str) -> Result<BTreeMap<String, PathBuf>> {
-        Ok(self.agent(node)?.environment())
+    fn cli_environment(&self, node: &str) -> Result<BTreeMap<String, PathBuf>> {
+        Ok(self.agent(node)?.cli_environment())
     }
 
-    fn log(&self, node: &str) -> Option<PathBuf> {
+    fn agent_log_file(&self, node: &str) -> Option<PathBuf> {
         Some(self.agent(node).ok()?.log_file().to_owned())
     }
 
-    fn cgroup(&self, _: &str) -> Option<PathBuf> {
+    fn cgroup_procs_file(&self, _: &str) -> Option<PathBuf> {
         None
     }
 
-    fn is_off(&self, node: &str) -> bool {
-        self.condition(node) == Condition::Off
+    fn is_powered_off(&self, node: &str) -> bool {
+        self.machine_state(node) == MachineState::PoweredOff
     }
 
-    fn off(&self, node: &str) -> Result<()> {
-        self.off(node)
+    fn power_off(&self, node: &str) -> Result<()> {
+        self.power_off(node)
     }
 
-    fn on(&self, node: &str) -> Result<()> {
-        self.on(node)
+    fn power_on(&self, node: &str) -> Result<()> {
+        self.power_on(node)
     }
 
-    fn set_kube_proxy(&self, _: KubeProxy) -> anyhow::Result<()> {
+    fn set_kube_proxy(&self, _: KubeProxyMode) -> anyhow::Result<()> {
         bail!("this lab has no cluster for kube-proxy: create one with `lab up nuc --kubernetes`")
     }
 
-    fn services(&self) -> Result<String> {
-        let mut addresses = table(&["SERVICE", "ADDRESS", "OWNER"]);
+    fn format_services(&self) -> Result<String> {
+        let mut addresses = borderless_table(&["SERVICE", "ADDRESS", "OWNER"]);
         for service in self.services() {
-            let owners = match &self.owners(service.address)?[..] {
+            let owners = match &self.probe_arp_responders(service.address)?[..] {
                 [] => "nobody".to_owned(),
                 owners => owners.join(" and "),
             };
@@ -121,12 +130,12 @@ impl Kept for Cluster {
         Ok(addresses.to_string())
     }
 
-    fn served(&self) -> SocketAddr {
+    fn example_frontend(&self) -> SocketAddr {
         let first = &self.services()[0];
         (first.address, first.port).into()
     }
 
-    fn kubernetes(&self) -> Option<(PathBuf, PathBuf)> {
+    fn kubeconfig_and_bin_dir(&self) -> Option<(PathBuf, PathBuf)> {
         None
     }
 
@@ -135,14 +144,15 @@ impl Kept for Cluster {
     }
 }
 
-/// The addresses of the class room's pool.
+/// The first and last address of the tutorial's address pool.
 const POOL: [Ipv4Addr; 2] = [
     Ipv4Addr::new(192, 168, 56, 11),
     Ipv4Addr::new(192, 168, 56, 20),
 ];
 
-/// The tutorial's Deployment behind the first of them.
-const OBJECTS: &str = "
+/// The tutorial's Deployment and Service. The placeholder `POOL` is replaced with the pool's first
+/// address.
+const TUTORIAL_MANIFESTS: &str = "
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: nest-server, namespace: default}
@@ -163,87 +173,91 @@ spec:
   ports: [{port: 80, targetPort: 3000}]
 ";
 
-fn kubernetes(naru: &Path, cluster: &Parts, wanted: &Wanted) -> anyhow::Result<Kube> {
-    let plane = cluster.control_plane.as_ref();
-    let plane = plane.context("--kubernetes needs --control-plane")?;
-    let image = cluster.image.as_ref();
+fn start_kubernetes_cluster(
+    naru: &Path,
+    files: &KubernetesFiles,
+    config: &LabConfig,
+) -> anyhow::Result<KubeCluster> {
+    let binary_dir = files.control_plane.as_ref();
+    let binary_dir = binary_dir.context("--kubernetes needs --control-plane")?;
+    let image = files.image.as_ref();
     let image = image.context("--kubernetes needs --image")?;
     let options = KubeOptions {
-        topology: wanted.nodes(),
-        pod_network: wanted.pod_network,
-        kube_proxy: wanted.kube_proxy,
-        network_policies: wanted.network_policies,
-        ..KubeOptions::new(naru, image, plane)
+        topology: config.topology_without_pods(),
+        pod_network: config.pod_network,
+        kube_proxy: config.kube_proxy,
+        network_policies: config.network_policies,
+        ..KubeOptions::new(naru, image, binary_dir)
     };
-    let kube = Kube::start(options)?;
+    let kube = KubeCluster::start(options)?;
     kube.add_pool(POOL)?;
-    let first = wanted.ip_families.primary(POOL[0]).to_string();
-    kube.apply(&OBJECTS.replace("POOL", &first))?;
-    kube.start_dns()?;
-    kube.start_metrics()?;
+    let first = config.ip_families.primary_address(POOL[0]).to_string();
+    kube.apply_yaml(&TUTORIAL_MANIFESTS.replace("POOL", &first))?;
+    kube.install_coredns()?;
+    kube.install_metrics_server()?;
     kube.kubectl("rollout status deployment nest-server --timeout=100s")?;
-    let link = bin(&kube).join("kubectl");
-    std::fs::create_dir_all(bin(&kube))
-        .and_then(|()| symlink(plane.join("kubectl"), &link))
+    let link = kubectl_dir(&kube).join("kubectl");
+    std::fs::create_dir_all(kubectl_dir(&kube))
+        .and_then(|()| symlink(binary_dir.join("kubectl"), &link))
         .with_context(|| link.display().to_string())?;
     Ok(kube)
 }
 
-/// Where the programs are that a cluster brings.
-fn bin(kube: &Kube) -> PathBuf {
+/// Returns the directory that holds the `kubectl` symlink and is added to `PATH` by `lab exec`.
+fn kubectl_dir(kube: &KubeCluster) -> PathBuf {
     kube.lab().dir().join("bin")
 }
 
-impl Kept for Kube {
+impl ManagedCluster for KubeCluster {
     fn lab(&self) -> &Lab {
         self.lab()
     }
 
-    fn agent(&self, node: &str) -> Result<Option<u32>> {
+    fn agent_pid(&self, node: &str) -> Result<Option<u32>> {
         Ok(self.agent(node)?.pid())
     }
 
-    fn environment(&self, node: &str) -> Result<BTreeMap<String, PathBuf>> {
-        Ok(self.agent(node)?.environment())
+    fn cli_environment(&self, node: &str) -> Result<BTreeMap<String, PathBuf>> {
+        Ok(self.agent(node)?.cli_environment())
     }
 
-    fn log(&self, _: &str) -> Option<PathBuf> {
+    fn agent_log_file(&self, _: &str) -> Option<PathBuf> {
         None
     }
 
-    fn cgroup(&self, node: &str) -> Option<PathBuf> {
-        Some(self.cgroup(node).ok()?.procs())
+    fn cgroup_procs_file(&self, node: &str) -> Option<PathBuf> {
+        Some(self.node_cgroup(node).ok()?.procs_file())
     }
 
-    fn is_off(&self, node: &str) -> bool {
-        self.is_off(node)
+    fn is_powered_off(&self, node: &str) -> bool {
+        self.is_powered_off(node)
     }
 
-    fn off(&self, node: &str) -> Result<()> {
-        self.off(node)
+    fn power_off(&self, node: &str) -> Result<()> {
+        self.power_off(node)
     }
 
-    fn on(&self, node: &str) -> Result<()> {
-        self.on(node)
+    fn power_on(&self, node: &str) -> Result<()> {
+        self.power_on(node)
     }
 
-    fn set_kube_proxy(&self, mode: KubeProxy) -> anyhow::Result<()> {
+    fn set_kube_proxy(&self, mode: KubeProxyMode) -> anyhow::Result<()> {
         Ok(self.set_kube_proxy(mode)?)
     }
 
-    fn services(&self) -> Result<String> {
+    fn format_services(&self) -> Result<String> {
         let services = self.kubectl("get services -A")?;
         let pods = self.kubectl("get pods -A -o wide")?;
         Ok(format!("{services}\n{}", pods.trim_end()))
     }
 
-    fn served(&self) -> SocketAddr {
+    fn example_frontend(&self) -> SocketAddr {
         let families = self.lab().topology().ip_families;
-        (families.primary(POOL[0]), 80).into()
+        (families.primary_address(POOL[0]), 80).into()
     }
 
-    fn kubernetes(&self) -> Option<(PathBuf, PathBuf)> {
-        Some((self.plane().kubeconfig(), bin(self)))
+    fn kubeconfig_and_bin_dir(&self) -> Option<(PathBuf, PathBuf)> {
+        Some((self.control_plane().kubeconfig_path(), kubectl_dir(self)))
     }
 
     fn teardown(self: Box<Self>) -> Result<()> {
@@ -251,9 +265,9 @@ impl Kept for Kube {
     }
 }
 
-/// A table without lines.
-pub(super) fn table(head: &[&str]) -> Table {
+/// Creates a borderless table with the given header.
+pub(super) fn borderless_table(header: &[&str]) -> Table {
     let mut table = Table::new();
-    table.load_style(NOTHING).set_header(head);
+    table.load_style(NOTHING).set_header(header);
     table
 }

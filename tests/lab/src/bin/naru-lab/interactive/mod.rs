@@ -1,8 +1,7 @@
-//! `lab`: a LAN to play in, which stays until it is taken down.
+//! The `lab` subcommand: an interactive lab that keeps running until `lab down`.
 //!
-//! A process of its own, the keeper, owns the lab and does what it is told over a
-//! socket. Where it dies, nothing is left that the next lab, or `lab down`, does not
-//! remove.
+//! A daemon process owns the lab and executes the requests that it receives on a Unix socket. If
+//! the daemon dies, the next lab or `lab down` removes the remaining resources.
 
 mod daemon;
 mod lab_info;
@@ -16,55 +15,55 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use naru_lab::{IpFamilies, KubeProxy, OwnerChoice, PodNetwork, Topology};
+use naru_lab::{IpFamilies, KubeProxyMode, PodNetwork, Topology, VipOwnership};
 
-use lab_info::Record;
+use lab_info::LabInfo;
 use protocol::Request;
 
-/// How long a lab may take to be there: a node is several seconds of a core.
-const PATIENCE: Duration = Duration::from_secs(300);
+/// Timeout for `lab up`. Each node needs several seconds of CPU time to start.
+const START_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// What to do with the lab.
+/// The command-line arguments of `naru-lab lab`.
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// The `naru` that runs on the nodes
+    /// Path of the `naru` binary that runs on the nodes
     #[arg(long, value_name = "PATH")]
     naru: PathBuf,
     #[command(flatten)]
-    cluster: Parts,
-    /// The lab, if there are several
+    kubernetes_files: KubernetesFiles,
+    /// The name of the lab, needed if several labs are running
     #[arg(long, value_name = "NAME")]
     lab: Option<String>,
     #[command(subcommand)]
-    verb: Verb,
+    subcommand: LabSubcommand,
 }
 
-/// What clusters are made of.
+/// Paths of the files needed to run a Kubernetes cluster in the lab.
 #[derive(clap::Args)]
-pub(crate) struct Parts {
-    /// The directory with Kubernetes' programs
+pub(crate) struct KubernetesFiles {
+    /// The directory that holds the Kubernetes binaries
     #[arg(long, value_name = "DIR", hide = true)]
     control_plane: Option<PathBuf>,
-    /// The archive of Naru's image
+    /// The tar archive of Naru's container image
     #[arg(long, value_name = "FILE", hide = true)]
     image: Option<PathBuf>,
 }
 
 #[derive(clap::Subcommand)]
-enum Verb {
+enum LabSubcommand {
     /// Create a LAN with an agent on every node
-    Up(Wanted),
+    Up(LabConfig),
     /// Run a command, or a shell, on a machine: a node, a client or a pod
     Exec {
-        /// The machine
+        /// The name of the node, client or pod
         node: String,
-        /// The command; `naru` talks to that node's agent
+        /// The command to run; `naru` connects to that node's agent
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         command: Vec<String>,
     },
     /// Print the log of a node's agent, or of a pod
     Logs {
-        /// The node or pod
+        /// The name of the node or pod
         node: String,
         /// Follow the log
         #[arg(short, long)]
@@ -74,11 +73,11 @@ enum Verb {
     Keeper(Request),
 }
 
-/// A lab that is to be made.
+/// The configuration of the lab that `lab up` creates.
 #[derive(Clone, Debug, clap::Args)]
-pub(crate) struct Wanted {
+pub(crate) struct LabConfig {
     /// The topology, which is also the lab's name: nuc, or vxlan with pods behind VXLAN
-    name: Name,
+    name: TopologyName,
     /// Number of nodes
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=50))]
     nodes: u8,
@@ -88,7 +87,7 @@ pub(crate) struct Wanted {
     /// Run a Kubernetes cluster on the nodes: API server, controllers, kubelets, DNS
     #[arg(long, conflicts_with = "static_owner")]
     kubernetes: bool,
-    /// The IP addresses of the cluster's nodes, pods and Services
+    /// The IP families of the cluster's nodes, pods and Services
     #[arg(
         long,
         value_enum,
@@ -114,60 +113,60 @@ pub(crate) struct Wanted {
         requires = "kubernetes",
         value_name = "MODE"
     )]
-    kube_proxy: KubeProxy,
+    kube_proxy: KubeProxyMode,
     /// Enforce NetworkPolicies, with the controller of kube-router
     #[arg(long, requires = "kubernetes")]
     network_policies: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-enum Name {
+enum TopologyName {
     Nuc,
     Vxlan,
 }
 
-/// Arguments of the keeper, which `lab up` starts.
+/// The command-line arguments of the lab daemon, which `lab up` starts.
 #[derive(clap::Args)]
-pub(crate) struct KeeperArgs {
+pub(crate) struct DaemonArgs {
     #[arg(long)]
     naru: PathBuf,
     #[command(flatten)]
-    cluster: Parts,
+    kubernetes_files: KubernetesFiles,
     #[command(flatten)]
-    wanted: Wanted,
+    lab_config: LabConfig,
 }
 
-// === impl Wanted ===
+// === impl LabConfig ===
 
-impl Wanted {
-    fn topology(&self) -> Topology {
-        let mut topology = self.nodes();
+impl LabConfig {
+    fn topology_with_pods(&self) -> Topology {
+        let mut topology = self.topology_without_pods();
         let pods = usize::from(self.nodes) + 2;
         topology.add_pods("nest-server", naru_lab::PodKind::Echo, 3000, pods);
         topology
     }
 
-    /// The machines, without pods.
-    fn nodes(&self) -> Topology {
-        let topology = Topology::nuc_of(self.nodes).with_ip_families(self.ip_families);
+    /// Returns the configured topology with its nodes and client, but no pods.
+    fn topology_without_pods(&self) -> Topology {
+        let topology = Topology::with_node_count(self.nodes).with_ip_families(self.ip_families);
         match self.name {
-            Name::Nuc => topology,
-            Name::Vxlan => topology.with_vxlan(),
+            TopologyName::Nuc => topology,
+            TopologyName::Vxlan => topology.with_vxlan(),
         }
     }
 
-    fn owner(&self) -> OwnerChoice {
+    fn vip_ownership(&self) -> VipOwnership {
         match self.static_owner {
-            true => OwnerChoice::First,
-            false => OwnerChoice::Elected,
+            true => VipOwnership::FirstNode,
+            false => VipOwnership::Elected,
         }
     }
 }
 
-// === impl Name ===
+// === impl TopologyName ===
 
-impl Name {
-    fn text(self) -> &'static str {
+impl TopologyName {
+    fn as_str(self) -> &'static str {
         match self {
             Self::Nuc => "nuc",
             Self::Vxlan => "vxlan",
@@ -175,80 +174,80 @@ impl Name {
     }
 }
 
-/// The process that owns a lab.
-pub(crate) fn keep(args: &KeeperArgs) -> anyhow::Result<()> {
-    daemon::run(&args.naru, &args.cluster, &args.wanted)
+/// Runs the daemon that creates and owns a lab.
+pub(crate) fn run_daemon(args: &DaemonArgs) -> anyhow::Result<()> {
+    daemon::run(&args.naru, &args.kubernetes_files, &args.lab_config)
 }
 
-/// One verb.
+/// Runs one `lab` subcommand.
 pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
-    if let Verb::Up(wanted) = &args.verb {
-        return up(args, wanted);
+    if let LabSubcommand::Up(config) = &args.subcommand {
+        return bring_lab_up(args, config);
     }
-    let record = Record::find(args.lab.as_deref())?;
-    if let Verb::Keeper(Request::Down) = args.verb {
-        return down(&record);
+    let info = LabInfo::find(args.lab.as_deref())?;
+    if let LabSubcommand::Keeper(Request::Down) = args.subcommand {
+        return take_lab_down(&info);
     }
-    if !record.is_kept()? {
+    if !info.is_daemon_running()? {
         bail!(
             "the process that owns lab {} has died: `cargo xtask lab down` removes the rest",
-            record.name
+            info.name
         );
     }
-    match &args.verb {
-        Verb::Exec { node, command } => Err(exec(&record, node, command)?),
-        Verb::Logs { node, follow } => Err(logs(&record, node, *follow)?),
-        Verb::Keeper(request) => tell(&record, request),
-        // Dealt with above.
-        Verb::Up(_) => Ok(()),
+    match &args.subcommand {
+        LabSubcommand::Exec { node, command } => Err(exec_on_machine(&info, node, command)?),
+        LabSubcommand::Logs { node, follow } => Err(exec_log_viewer(&info, node, *follow)?),
+        LabSubcommand::Keeper(request) => send_and_print(&info, request),
+        // `Up` returned early above.
+        LabSubcommand::Up(_) => Ok(()),
     }
 }
 
-/// Has the keeper do something, and shows what it says.
-fn tell(record: &Record, request: &Request) -> anyhow::Result<()> {
-    println!("{}", protocol::keeper(record, request)?);
+/// Sends a request to the lab daemon and prints its reply.
+fn send_and_print(info: &LabInfo, request: &Request) -> anyhow::Result<()> {
+    println!("{}", protocol::send_request(info, request)?);
     Ok(())
 }
 
-fn up(args: &Args, wanted: &Wanted) -> anyhow::Result<()> {
-    let name = wanted.name.text();
-    if let Some(record) = Record::read(name)? {
-        if record.is_kept()? {
+fn bring_lab_up(args: &Args, config: &LabConfig) -> anyhow::Result<()> {
+    let name = config.name.as_str();
+    if let Some(info) = LabInfo::load(name)? {
+        if info.is_daemon_running()? {
             bail!("a lab {name} already exists: `cargo xtask lab down` removes it");
         }
-        record.remove()?;
+        info.remove_files()?;
     }
-    naru_lab::sweep()?;
-    let log = lab_info::log(name);
-    let file = lab_info::create(&log)?;
+    naru_lab::remove_orphaned_labs()?;
+    let log = lab_info::daemon_log_path(name);
+    let file = lab_info::create_empty_file(&log)?;
     let naru = args.naru.canonicalize();
     let naru = naru.with_context(|| args.naru.display().to_string())?;
-    let own = std::env::current_exe().context("the running program")?;
+    let current_exe = std::env::current_exe().context("locating the current executable")?;
     println!(
         "Creating a LAN of {} nodes with an agent on each. This takes some seconds for each node …",
-        wanted.nodes
+        config.nodes
     );
-    let began = Instant::now();
-    // A session of its own: it outlives this command and its terminal.
+    let start_time = Instant::now();
+    // Start the daemon in a new session, so that it outlives this command and its terminal.
     let mut command = Command::new("setsid");
-    command.arg(own).args(["keep", "--naru"]).arg(naru);
-    command.args([name, "--nodes", &wanted.nodes.to_string()]);
-    if wanted.static_owner {
+    command.arg(current_exe).args(["keep", "--naru"]).arg(naru);
+    command.args([name, "--nodes", &config.nodes.to_string()]);
+    if config.static_owner {
         command.arg("--static-owner");
     }
-    if wanted.kubernetes {
+    if config.kubernetes {
         command.arg("--kubernetes");
-        command.args(["--ip-families", wanted.ip_families.name()]);
-        command.args(["--pod-network", wanted.pod_network.name()]);
-        command.args(["--kube-proxy", wanted.kube_proxy.name()]);
+        command.args(["--ip-families", config.ip_families.name()]);
+        command.args(["--pod-network", config.pod_network.name()]);
+        command.args(["--kube-proxy", config.kube_proxy.name()]);
     }
-    if wanted.network_policies {
+    if config.network_policies {
         command.arg("--network-policies");
     }
-    let Parts {
+    let KubernetesFiles {
         control_plane,
         image,
-    } = &args.cluster;
+    } = &args.kubernetes_files;
     for (option, value) in [("--control-plane", control_plane), ("--image", image)] {
         if let Some(value) = value {
             let path = value.canonicalize();
@@ -258,112 +257,119 @@ fn up(args: &Args, wanted: &Wanted) -> anyhow::Result<()> {
     }
     command.current_dir("/").stdin(Stdio::null());
     command.stdout(file.try_clone()?).stderr(file);
-    let mut keeper = command.spawn().context("cannot run setsid (util-linux)")?;
-    let said = || std::fs::read_to_string(&log).unwrap_or_default();
-    let record = loop {
-        if let Some(record) = Record::read(name)? {
-            break record;
+    let mut daemon = command.spawn().context("cannot run setsid (util-linux)")?;
+    let read_log = || std::fs::read_to_string(&log).unwrap_or_default();
+    let info = loop {
+        if let Some(info) = LabInfo::load(name)? {
+            break info;
         }
-        if let Some(status) = keeper.try_wait()? {
-            bail!("the lab did not come up ({status}):\n{}", said());
+        if let Some(status) = daemon.try_wait()? {
+            bail!("the lab did not come up ({status}):\n{}", read_log());
         }
-        if began.elapsed() > PATIENCE {
-            keeper.kill()?;
-            keeper.wait()?;
-            naru_lab::sweep()?;
-            bail!("no lab after {} s:\n{}", PATIENCE.as_secs(), said());
+        if start_time.elapsed() > START_TIMEOUT {
+            daemon.kill()?;
+            daemon.wait()?;
+            naru_lab::remove_orphaned_labs()?;
+            bail!(
+                "the lab was not ready after {} s:\n{}",
+                START_TIMEOUT.as_secs(),
+                read_log()
+            );
         }
         std::thread::sleep(Duration::from_millis(50));
     };
     println!(
         "The lab is ready after {:.0} s.\n",
-        began.elapsed().as_secs_f64()
+        start_time.elapsed().as_secs_f64()
     );
-    tell(&record, &Request::Status)?;
-    println!("\n{}", output::hints(&record));
+    send_and_print(&info, &Request::Status)?;
+    println!("\n{}", output::format_hints(&info));
     Ok(())
 }
 
-fn down(record: &Record) -> anyhow::Result<()> {
-    if record.is_kept()? {
-        tell(record, &Request::Down)?;
-        // It holds its lock until it has ended.
-        let began = Instant::now();
-        while record.is_kept()? && began.elapsed() < Duration::from_secs(10) {
+fn take_lab_down(info: &LabInfo) -> anyhow::Result<()> {
+    if info.is_daemon_running()? {
+        send_and_print(info, &Request::Down)?;
+        // The daemon holds its lock until it exits.
+        let start_time = Instant::now();
+        while info.is_daemon_running()? && start_time.elapsed() < Duration::from_secs(10) {
             std::thread::sleep(Duration::from_millis(20));
         }
     } else {
-        naru_lab::sweep()?;
+        naru_lab::remove_orphaned_labs()?;
         println!(
             "removed the rest of lab {}, whose process had died",
-            record.name
+            info.name
         );
     }
-    record.remove()?;
-    let left = naru_lab::left_of(&record.id)?;
-    if !left.is_empty() {
-        bail!("still there: {left:?}");
+    info.remove_files()?;
+    let leftovers = naru_lab::leftover_resources(&info.id)?;
+    if !leftovers.is_empty() {
+        bail!("resources were not removed: {leftovers:?}");
     }
     Ok(())
 }
 
-/// Becomes a command on a machine, or in a pod of a cluster; comes back where that fails.
-fn exec(record: &Record, node: &str, words: &[String]) -> anyhow::Result<anyhow::Error> {
-    let machine = match record.machine(node) {
-        Err(_) if record.kubeconfig.is_some() => return exec_in_pod(record, node, words),
+/// Replaces this process with a command that runs on a lab machine or in a Kubernetes pod. Returns
+/// only on failure.
+fn exec_on_machine(info: &LabInfo, node: &str, argv: &[String]) -> anyhow::Result<anyhow::Error> {
+    let machine = match info.find_machine(node) {
+        Err(_) if info.kubeconfig.is_some() => return exec_in_pod(info, node, argv),
         machine => machine?,
     };
-    if let Some(cgroup) = &machine.cgroup {
-        // Cluster IPs are served there.
+    if let Some(cgroup) = &machine.cgroup_procs_file {
+        // Join the node's cgroup, in which the agent translates cluster IPs.
         std::fs::write(cgroup, std::process::id().to_string())
             .with_context(|| cgroup.display().to_string())?;
     }
     let mut command = Command::new("nsenter");
     command.arg(format!("--net=/run/netns/{}", machine.namespace));
     command.arg("--");
-    match words {
+    match argv {
         [] => {
             let shell = std::env::var("SHELL").unwrap_or_else(|_| "/bin/sh".to_owned());
             command.arg(shell).env("PS1", format!("{node}:\\w# "))
         }
-        words => command.args(words),
+        argv => command.args(argv),
     };
     let path = std::env::var("PATH").unwrap_or_default();
-    let dirs = record.program_dirs.iter();
+    let dirs = info.program_dirs.iter();
     let dirs: String = dirs.map(|dir| format!("{}:", dir.display())).collect();
     let path = format!("{dirs}/usr/local/sbin:/usr/sbin:/sbin:{path}");
     command.env("PATH", path).envs(&machine.environment);
-    // The machine's proxy is not the lab's.
+    // Bypass the host's proxy, which does not apply inside the lab.
     command.env("no_proxy", "*").env("NO_PROXY", "*");
     Ok(anyhow::Error::new(command.exec()).context("cannot run nsenter (util-linux)"))
 }
 
-/// The same in a pod, by `kubectl`, which says where there is none of this name.
-fn exec_in_pod(record: &Record, pod: &str, words: &[String]) -> anyhow::Result<anyhow::Error> {
+/// Replaces this process with `kubectl exec` for a pod. `kubectl` reports the error if the pod does
+/// not exist.
+fn exec_in_pod(info: &LabInfo, pod: &str, argv: &[String]) -> anyhow::Result<anyhow::Error> {
     let (shell, terminal) = (["sh".to_owned()], ["-t".to_owned()]);
-    let (terminal, words) = match words {
+    let (terminal, argv) = match argv {
         [] => (&terminal[..], &shell[..]),
-        words => (&[][..], words),
+        argv => (&[][..], argv),
     };
     let kubectl = ["kubectl", "exec", "-i", pod].map(str::to_owned);
-    let line = [&kubectl, terminal, &["--".to_owned()], words].concat();
-    exec(record, &record.machines[0].name, &line)
+    let line = [&kubectl, terminal, &["--".to_owned()], argv].concat();
+    exec_on_machine(info, &info.machines[0].name, &line)
 }
 
-/// Becomes a command that shows a log.
-fn logs(record: &Record, node: &str, follow: bool) -> anyhow::Result<anyhow::Error> {
-    let machine = match record.machine(node) {
-        Err(_) if record.kubeconfig.is_some() => {
+/// Replaces this process with a command that prints the log of an agent or pod. Returns only on
+/// failure.
+fn exec_log_viewer(info: &LabInfo, node: &str, follow: bool) -> anyhow::Result<anyhow::Error> {
+    let machine = match info.find_machine(node) {
+        Err(_) if info.kubeconfig.is_some() => {
             let follow = format!("--follow={follow}");
             let line = ["kubectl", "logs", &follow, node].map(str::to_owned);
-            return exec(record, &record.machines[0].name, &line);
+            return exec_on_machine(info, &info.machines[0].name, &line);
         }
         machine => machine?,
     };
-    if machine.log.is_none() && machine.environment.contains_key("NARU_RUN_DIR") {
-        return exec(record, node, &cluster_log(node, follow));
+    if machine.log_file.is_none() && machine.environment.contains_key("NARU_RUN_DIR") {
+        return exec_on_machine(info, node, &agent_pod_log_command(node, follow));
     }
-    let log = machine.log.as_ref();
+    let log = machine.log_file.as_ref();
     let log = log.with_context(|| format!("{node} has no log: it only sends requests"))?;
     let mut command = Command::new(if follow { "tail" } else { "cat" });
     if follow {
@@ -372,8 +378,8 @@ fn logs(record: &Record, node: &str, follow: bool) -> anyhow::Result<anyhow::Err
     Ok(anyhow::Error::new(command.arg(log).exec()).context("cannot show the log"))
 }
 
-/// What shows the log of the agent that a DaemonSet runs on a node.
-fn cluster_log(node: &str, follow: bool) -> [String; 3] {
+/// Returns the command that prints the log of the agent's DaemonSet pod on `node`.
+fn agent_pod_log_command(node: &str, follow: bool) -> [String; 3] {
     let follow = if follow { "--follow" } else { "" };
     let line = format!(
         "exec kubectl logs -n naru-system {follow} $(kubectl get pods -n naru-system -o name \

@@ -1,28 +1,29 @@
-//! How a lab is, for people.
+//! Formats the human-readable output of `lab status` and `lab up`.
 
 use naru_lab::Role;
 
-use super::lab_info::Record;
-use super::managed_cluster::{Kept, table};
+use super::lab_info::LabInfo;
+use super::managed_cluster::{ManagedCluster, borderless_table};
 
-/// Machines, and what they serve.
-pub(super) fn status(kept: &dyn Kept) -> naru_lab::Result<String> {
-    let (lab, topology) = (kept.lab(), kept.lab().topology());
-    // A cluster lists its own below.
+/// Formats a table of the machines and their state, followed by the Services.
+pub(super) fn format_status(cluster: &dyn ManagedCluster) -> naru_lab::Result<String> {
+    let (lab, topology) = (cluster.lab(), cluster.lab().topology());
+    // A Kubernetes lab has no PODS column, because its pods are listed with the Services.
     let pods: &[_] = match lab.pods() {
         [] => &[],
         _ => &["PODS"],
     };
-    let mut machines = table(&[&["MACHINE", "ADDRESS", "CABLE", "AGENT"], pods].concat());
+    let mut machines =
+        borderless_table(&[&["MACHINE", "ADDRESS", "CABLE", "AGENT"], pods].concat());
     for node in &topology.nodes {
-        let agent = kept.agent(&node.name)?;
-        let doing = match (kept.is_off(&node.name), agent) {
+        let agent = cluster.agent_pid(&node.name)?;
+        let agent_status = match (cluster.is_powered_off(&node.name), agent) {
             (true, _) => "no power".to_owned(),
             (_, Some(pid)) => format!("runs, pid {pid}"),
-            (_, None) => "has ended".to_owned(),
+            (_, None) => "has exited".to_owned(),
         };
-        let pods = lab.pods().iter().filter(|it| it.spec().node == node.name);
-        let pods = pods.filter(|it| it.is_running()).map(|it| it.name());
+        let pods = lab.pods().iter().filter(|pod| pod.spec().node == node.name);
+        let pods = pods.filter(|pod| pod.is_running()).map(|pod| pod.name());
         let role = match node.role {
             Role::ControlPlane => " (control plane)",
             Role::Worker => "",
@@ -31,51 +32,54 @@ pub(super) fn status(kept: &dyn Kept) -> naru_lab::Result<String> {
             format!("{}{role}", node.name),
             topology
                 .ip_families
-                .addresses(node.address)
+                .map_address(node.address)
                 .iter()
                 .map(ToString::to_string)
                 .collect::<Vec<_>>()
                 .join(" "),
-            cable(lab.is_cabled(&node.name)?).to_owned(),
-            doing,
+            cable_label(lab.has_carrier(&node.name)?).to_owned(),
+            agent_status,
             pods.collect::<Vec<_>>().join(" "),
         ]);
     }
     for client in &topology.clients {
-        let cable = cable(lab.is_cabled(&client.name)?);
+        let cable = cable_label(lab.has_carrier(&client.name)?);
         machines.add_row([&client.name, &client.address.to_string(), cable]);
     }
-    Ok(format!("{machines}\n\n{}", kept.services()?))
+    Ok(format!("{machines}\n\n{}", cluster.format_services()?))
 }
 
-fn cable(plugged: bool) -> &'static str {
+fn cable_label(plugged: bool) -> &'static str {
     if plugged { "in" } else { "out" }
 }
 
-/// What to try in a lab that has just come up.
-pub(super) fn hints(record: &Record) -> String {
+/// Formats the example commands that `lab up` prints when the lab is ready.
+pub(super) fn format_hints(info: &LabInfo) -> String {
     let mut text = String::new();
-    let mut tries = Vec::new();
-    if let Some(kubeconfig) = &record.kubeconfig {
+    let mut examples = Vec::new();
+    if let Some(kubeconfig) = &info.kubeconfig {
         text = format!(
             "`lab exec` reaches the API server with\n  KUBECONFIG={}\n\n",
             kubeconfig.display()
         );
         let scale = "exec nuc01 kubectl scale deployment nest-server --replicas=10";
-        tries.extend([
+        examples.extend([
             ("exec nuc01 kubectl get pods -o wide", "as on any cluster"),
             (scale, "more of them"),
         ]);
     }
     let (curl, arping) = (
-        format!("exec client curl -s {}", record.served),
-        format!("exec client arping -I eth0 -c 3 {}", record.served.ip()),
+        format!("exec client curl -s {}", info.example_frontend),
+        format!(
+            "exec client arping -I eth0 -c 3 {}",
+            info.example_frontend.ip()
+        ),
     );
-    tries.push((&*curl, "the name of a pod, a different one each time"));
-    if record.served.is_ipv4() {
-        tries.push((&*arping, "which node owns the address"));
+    examples.push((&*curl, "the name of a pod, a different one each time"));
+    if info.example_frontend.is_ipv4() {
+        examples.push((&*arping, "which node owns the address"));
     }
-    tries.extend([
+    examples.extend([
         ("exec nuc01 naru status", "the agent of nuc01"),
         ("off nuc02", "cut the node's power; `on nuc02` turns it on"),
         ("cut nuc03", "unplug a cable; `heal nuc03` plugs it in"),
@@ -83,8 +87,8 @@ pub(super) fn hints(record: &Record) -> String {
         ("down", "removes everything"),
     ]);
     text += "Try:";
-    for (words, what) in tries {
-        text += &format!("\n  cargo xtask lab {words:<46} {what}");
+    for (command, description) in examples {
+        text += &format!("\n  cargo xtask lab {command:<46} {description}");
     }
     text
 }

@@ -1,42 +1,42 @@
-//! What the keeper of a lab is asked, and how: a line of JSON each way.
+//! The protocol of the lab daemon: one line of JSON for the request, and one for the reply.
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
 
 use anyhow::{Context, Error};
-use naru_lab::KubeProxy;
+use naru_lab::KubeProxyMode;
 use serde::{Deserialize, Serialize};
 
-use super::lab_info::Record;
+use super::lab_info::LabInfo;
 
-/// What the keeper does.
+/// A request to the lab daemon. Each variant is also a `lab` subcommand.
 #[derive(Clone, Debug, clap::Subcommand, Serialize, Deserialize)]
 pub(super) enum Request {
     /// Unplug a machine's cable
     Cut {
-        /// The machine
+        /// The name of the node or client
         node: String,
     },
     /// Plug a machine's cable in again
     Heal {
-        /// The machine
+        /// The name of the node or client
         node: String,
     },
     /// Cut a node's power: its agent and pods stop without notice
     Off {
-        /// The node
+        /// The name of the node
         node: String,
     },
     /// Turn a node on again
     On {
-        /// The node
+        /// The name of the node
         node: String,
     },
     /// Start kube-proxy in a cluster, change its mode, or remove it with its rules
     KubeProxy {
-        /// The mode
+        /// The proxy mode, or none to remove kube-proxy
         #[arg(value_enum)]
-        mode: KubeProxy,
+        mode: KubeProxyMode,
     },
     /// Show the machines, their state, and which node owns each address
     Status,
@@ -44,18 +44,18 @@ pub(super) enum Request {
     Down,
 }
 
-/// What came of it, to show; or why it was not done.
+/// The daemon's reply: the text to print on success, or an error message.
 pub(super) type Reply = Result<String, String>;
 
-/// Asks the keeper of a lab.
-pub(super) fn keeper(record: &Record, request: &Request) -> anyhow::Result<String> {
-    let socket = record.socket.display();
-    let mut stream = UnixStream::connect(&record.socket)
-        .with_context(|| format!("the keeper of lab {} at {socket}", record.name))?;
+/// Sends a request to a lab's daemon and returns the reply text.
+pub(super) fn send_request(info: &LabInfo, request: &Request) -> anyhow::Result<String> {
+    let socket = info.socket.display();
+    let mut stream = UnixStream::connect(&info.socket)
+        .with_context(|| format!("connecting to the daemon of lab {} at {socket}", info.name))?;
     writeln!(stream, "{}", serde_json::to_string(request)?)?;
     let mut line = String::new();
     BufReader::new(stream).read_line(&mut line)?;
     let reply: Reply = serde_json::from_str(&line)
-        .with_context(|| format!("the keeper of lab {} ended without an answer", record.name))?;
+        .with_context(|| format!("the daemon of lab {} exited without replying", info.name))?;
     reply.map_err(Error::msg)
 }
