@@ -138,13 +138,19 @@ fn lookup_forwarding_route(
         if headers.dont_fragment {
             return Ok(fib_result);
         }
-        // A sender that does not set DF ignores ICMP errors about the MTU. On a tunnel device, the
-        // kernel fragments the outer packet.
-        lookup_route(ctx, headers, scratch, 0)?;
-        if !is_tunnel_device(scratch.fib.ifindex) {
-            return Err(Verdict::Uncut);
+        // A sender that does not set DF ignores ICMP errors about the MTU. The first lookup applied
+        // any path MTU that this node has learned. The kernel ignores that when it forwards, and
+        // lets a later router fragment. A lookup without a length returns the interface's MTU.
+        fib_result = lookup_route(ctx, headers, scratch, 0)?;
+        // SAFETY: any bit pattern is valid for this union field.
+        let interface_mtu = unsafe { scratch.fib.__bindgen_anon_1.mtu_result };
+        if fib_result != FibResult::Resolved || len > interface_mtu {
+            // On a tunnel device, the kernel fragments the outer packet.
+            if !is_tunnel_device(scratch.fib.ifindex) {
+                return Err(Verdict::Uncut);
+            }
+            fib_result = FibResult::NeedsTc;
         }
-        fib_result = FibResult::NeedsTc;
     }
     if ctx.can_send(
         headers,

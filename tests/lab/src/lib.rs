@@ -76,7 +76,7 @@ pub use nginx::{BULK_BYTES, BULK_PATH};
 pub use pod::Pod;
 pub use prober::{PROBE_PREFIX, SourcePorts, UdpProber};
 pub use process::Process;
-pub use reach::Reachability;
+pub use reach::{LargeTraffic, Reachability};
 pub use registry::{leftover_resources, remove_orphaned_labs};
 pub use router::BirdRouter;
 pub use timeline::{ArpProbe, ArpProbeLog, UdpProbe, UdpProbeLog};

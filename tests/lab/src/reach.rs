@@ -25,6 +25,15 @@ const LARGE_DATAGRAMS: [usize; 2] = [1460, 4000];
 /// A large datagram may be lost once in each direction while the senders learn the path MTU.
 const LARGE_ATTEMPTS: usize = 3;
 
+/// Traffic whose delivery depends on the path MTU.
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+pub enum LargeTraffic {
+    /// 1 MiB in each direction.
+    Tcp,
+    /// Datagrams that need fragmentation.
+    Udp,
+}
+
 /// The result of a TCP and UDP reachability check of one address.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Reachability {
@@ -38,9 +47,8 @@ pub struct Reachability {
 }
 
 impl Reachability {
-    /// Sends HTTP requests and UDP datagrams to `address`. With `large`, also transfers 1 MiB in
-    /// each direction and sends datagrams that need fragmentation.
-    pub fn check(address: SocketAddr, large: bool, timeout: Duration) -> Self {
+    /// Sends HTTP requests and small UDP datagrams to `address`, and then the `large` traffic.
+    pub fn check(address: SocketAddr, large: Option<LargeTraffic>, timeout: Duration) -> Self {
         let mut reach = Self::default();
         let tcp = (0..REQUEST_COUNT).try_for_each(|_| reach.send_http_request(address, timeout));
         reach.record_error("TCP", tcp);
@@ -51,12 +59,17 @@ impl Reachability {
             Ok(())
         });
         reach.record_error("UDP", udp);
-        if large && reach.errors.is_empty() {
-            reach.record_error("1 MiB over TCP", check_bulk_echo(address, timeout));
-            for size in LARGE_DATAGRAMS {
-                let echoed = exchange_datagram(address, size, LARGE_ATTEMPTS, timeout / 2);
-                reach.record_error(&format!("UDP of {size} bytes"), echoed.map(drop));
+        match large.filter(|_| reach.errors.is_empty()) {
+            Some(LargeTraffic::Tcp) => {
+                reach.record_error("1 MiB over TCP", check_bulk_echo(address, timeout))
             }
+            Some(LargeTraffic::Udp) => {
+                for size in LARGE_DATAGRAMS {
+                    let echoed = exchange_datagram(address, size, LARGE_ATTEMPTS, timeout / 2);
+                    reach.record_error(&format!("UDP of {size} bytes"), echoed.map(drop));
+                }
+            }
+            None => {}
         }
         reach
     }

@@ -2,8 +2,12 @@
 //! the packet that it sent in the quote.
 
 use IcmpError::{HostUnreachable, TimeExceeded};
+use naru_tests::ip;
 
-use crate::prelude::*;
+use crate::{
+    common::node::{DEVICES, set_static_neighbour},
+    prelude::*,
+};
 
 const ICMP_ERRORS: [IcmpError; 3] = [IcmpError::TooBig(1280), HostUnreachable, TimeExceeded];
 
@@ -219,5 +223,18 @@ pub(crate) fn register_tests() {
         assert!(sent_while_limited, "refusals were never rate-limited");
         let without_df = udp(CLIENT, WEB_VIP, &[7; 1400]).without_df_flag();
         node.assert_unchanged(TcIngress, &without_df, Uncut);
+    });
+    case("packet without DF is forwarded if it exceeds only the path MTU").register(|| {
+        // No other case uses this host. The FIB lookup treats a locked MTU like a learned one.
+        let uplink = DEVICES[0].name;
+        set_static_neighbour([192, 168, 56, 177].into(), REMOTE_MAC, uplink);
+        ip(&format!(
+            "route replace 192.168.56.177 dev {uplink} mtu lock 1280"
+        ));
+        let mut node = V4.round_robin_node(&["192.168.56.177:3000"]);
+        let datagram = udp(CLIENT, WEB_VIP, &[7; 1400]);
+        node.assert_verdict(TcIngress, &datagram, TooBig);
+        let without_df = datagram.without_df_flag();
+        node.assert_verdict_and_action(TcIngress, &without_df, ForwardNat, HookAction::Redirect);
     });
 }

@@ -197,7 +197,13 @@ impl<'a> ConnectivityMatrix<'a> {
             pending = failures.into_iter().map(|(case, _)| case).collect();
             thread::sleep(Duration::from_secs(1));
         }
-        let failures = self.probe_cases(&all, "--large");
+        // Large datagrams make a node learn a lower path MTU to its peers, and thus for its tunnel.
+        // Its large TCP segments to its own node port then stall in kube-proxy, also without Naru.
+        for node in NODES {
+            self.kube.run_on_node(node, "ip route flush cache").unwrap();
+        }
+        let mut failures = self.probe_cases(&all, "--large=tcp");
+        failures.extend(self.probe_cases(&all, "--large=udp"));
         let setting = format!("{}, {scenario}", self.kube.options().pod_network.name());
         let (pairs, failed) = (all.len(), failures.len());
         report_measurement(&format!(

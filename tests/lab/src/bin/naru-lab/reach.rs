@@ -3,14 +3,14 @@
 use std::{net::SocketAddr, thread, time::Duration};
 
 use anyhow::anyhow;
-use naru_lab::Reachability;
+use naru_lab::{LargeTraffic, Reachability};
 
 /// The command-line arguments of `naru-lab reach`.
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// Also send 1 MiB over TCP, and datagrams that need fragmentation
-    #[arg(long)]
-    large: bool,
+    /// Also send traffic whose delivery depends on the path MTU
+    #[arg(long, value_enum, value_name = "PROTOCOL")]
+    large: Option<LargeTraffic>,
     /// Timeout for each response
     #[arg(long, value_name = "SECONDS", default_value_t = 5)]
     timeout: u64,
