@@ -56,11 +56,11 @@ pub(crate) fn register_tests() {
             .for_each(|n| drop(node.send_and_get_pod(&V4.tcp_to_vip(n, SYN))));
         assert_eq!(node.flow_and_reply_counts(), (40, 40));
         // Simulate agents that were killed while removing a flow entry and a reply entry.
-        lock_first_entry::<FLOW_BUCKET_WORDS>(&node, "FLOWS", 0, RawEntry::BUSY);
-        lock_first_entry::<REPLY_BUCKET_WORDS>(
+        lock_first_entry::<FlowBucket, FLOW_BUCKET_WORDS>(&node, "FLOWS", 0, RawEntry::BUSY);
+        lock_first_entry::<ReplyBucket, REPLY_BUCKET_WORDS>(
             &node,
             "REPLIES",
-            ReplyBucket::WORD1_OFFSET,
+            1,
             ReplyData::RELEASED,
         );
         let mut sweeper = node.datapath.create_sweeper().unwrap();
@@ -216,15 +216,26 @@ fn race_two_cpus_against_sweep() {
     );
 }
 
-/// Simulates a locked entry: overwrites one word in the first bucket of `map` whose first entry is
-/// occupied.
-fn lock_first_entry<const WORDS: usize>(node: &TestNode, map: &str, word_index: usize, value: u64) {
+/// Simulates a locked entry: overwrites word 0 or 1 of the first occupied entry of `map`.
+fn lock_first_entry<B: BucketLayout, const WORDS: usize>(
+    node: &TestNode,
+    map: &str,
+    word: usize,
+    value: u64,
+) {
     let mut table: Array<_, [u64; WORDS]> = node.datapath.open_map(map);
-    let (index, mut bucket) = (0..table.len())
-        .map(|index| (index, table.get(&index, 0).unwrap()))
-        .find(|(_, bucket)| bucket[0] & RawEntry::OCCUPIED != 0)
-        .expect("a flow in the first entry of some bucket");
-    bucket[word_index] = value;
+    let (index, mut bucket, way) = (0..table.len())
+        .find_map(|index| {
+            let bucket = table.get(&index, 0).unwrap();
+            let is_occupied = |way: &usize| bucket[way * B::WORD0_STRIDE] & RawEntry::OCCUPIED != 0;
+            Some((index, bucket, (0..WAYS as usize).find(is_occupied)?))
+        })
+        .expect("an occupied entry");
+    let offsets = [
+        way * B::WORD0_STRIDE,
+        B::WORD1_OFFSET + way * B::WORD1_STRIDE,
+    ];
+    bucket[offsets[word]] = value;
     table.set(index, bucket, 0).unwrap();
 }
 
