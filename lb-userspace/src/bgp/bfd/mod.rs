@@ -148,8 +148,16 @@ impl BfdMonitor {
         status: &SharedStatus,
     ) -> io::Result<SessionHandle> {
         let (up_sender, receiver) = watch::channel(false);
-        let (id, running) = {
+        let id = {
             let mut registry = lock_registry(&self.registry);
+            if !registry.thread_running {
+                // The thread waits for the lock, so it finds the registration.
+                let shared = Arc::clone(&self.registry);
+                thread::Builder::new()
+                    .name("bfd".to_owned())
+                    .spawn(move || run_bfd_thread(&shared))?;
+                registry.thread_running = true;
+            }
             registry.last_id += 1;
             let id = registry.last_id;
             let registration = Registration {
@@ -161,14 +169,8 @@ impl BfdMonitor {
                 status: Arc::clone(status),
             };
             registry.by_peer.insert(peer.clone(), registration);
-            (id, std::mem::replace(&mut registry.thread_running, true))
+            id
         };
-        if !running {
-            let registry = Arc::clone(&self.registry);
-            thread::Builder::new()
-                .name("bfd".to_owned())
-                .spawn(move || run_bfd_thread(&registry))?;
-        }
         Ok(SessionHandle {
             registry: Arc::clone(&self.registry),
             peer,

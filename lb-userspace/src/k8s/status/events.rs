@@ -15,8 +15,8 @@ use lb_source::{
 
 use super::FIELD_MANAGER;
 
-/// The maximum length of an Event's message, in characters. A character may take several bytes.
-const MAX_NOTE_CHARS: usize = 500;
+/// The maximum length of an Event's message, in bytes. The API server rejects a longer one.
+const MAX_NOTE_BYTES: usize = 1024;
 
 /// Publishes Kubernetes Events with this node as the reporting instance.
 pub(super) struct EventPublisher {
@@ -88,7 +88,7 @@ impl EventPublisher {
         let event = Event {
             type_,
             reason: reason.to_owned(),
-            note: Some(note.chars().take(MAX_NOTE_CHARS).collect()),
+            note: Some(note[..note.floor_char_boundary(MAX_NOTE_BYTES)].to_owned()),
             action: "Announce".to_owned(),
             secondary: None,
         };
