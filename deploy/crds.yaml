@@ -32,28 +32,34 @@ spec:
           metadata:
             type: object
           spec:
-            description: The addresses of an IPAddressPool, and who may have them.
+            description: The addresses of an IPAddressPool, and the Services that may use them.
             properties:
               addresses:
-                description: Networks (`192.168.56.0/28`) and ranges (`192.168.56.11-192.168.56.13`).
+                description: |-
+                  The pool's addresses, as CIDR networks (`192.168.56.0/28`) or ranges
+                  (`192.168.56.11-192.168.56.13`).
                 items:
                   type: string
                 minItems: 1
                 type: array
               autoAssign:
-                description: Whether Services get one without asking for this pool; true unless said.
+                description: >-
+                  Whether to allocate addresses to Services that do not request this pool.
+                  Defaults to true.
                 nullable: true
                 type: boolean
               avoidBuggyIPs:
-                description: Whether to leave out IPv4 addresses that end in .0 or .255; false unless said.
+                description: Whether to skip IPv4 addresses that end in .0 or .255. Defaults to false.
                 nullable: true
                 type: boolean
               serviceAllocation:
-                description: "Which Services may have one; unsaid: all."
+                description: >-
+                  Restricts the pool to certain namespaces or Services. By default, every Service
+                  may use it.
                 nullable: true
                 properties:
                   namespaceSelectors:
-                    description: Namespaces by label.
+                    description: Label selectors for the namespaces whose Services may use the pool.
                     items:
                       description: >-
                         A label selector is a label query over a set of resources. The result of
@@ -103,18 +109,18 @@ spec:
                     nullable: true
                     type: array
                   namespaces:
-                    description: Namespaces by name.
+                    description: The names of the namespaces whose Services may use the pool.
                     items:
                       type: string
                     nullable: true
                     type: array
                   priority:
-                    description: Pools with a lower one come first; 0 comes last.
+                    description: The pool's priority. Pools with a lower value are tried first; 0 is tried last.
                     format: int64
                     nullable: true
                     type: integer
                   serviceSelectors:
-                    description: Services by label.
+                    description: Label selectors for the Services that may use the pool.
                     items:
                       description: >-
                         A label selector is a label query over a set of resources. The result of
@@ -169,22 +175,22 @@ spec:
             title: IpAddressPoolSpec
             type: object
           status:
-            description: What a controller writes into an [`IpAddressPool`].
+            description: The address counters of an IPAddressPool, written by the controller.
             properties:
               assignedIPv4:
-                description: IPv4 addresses that were given out.
+                description: The number of IPv4 addresses that are allocated.
                 format: int64
                 type: integer
               assignedIPv6:
-                description: IPv6 addresses that were given out.
+                description: The number of IPv6 addresses that are allocated.
                 format: int64
                 type: integer
               availableIPv4:
-                description: IPv4 addresses that are left.
+                description: The number of IPv4 addresses that are still available.
                 format: int64
                 type: integer
               availableIPv6:
-                description: IPv6 addresses that are left.
+                description: The number of IPv6 addresses that are still available.
                 format: int64
                 type: integer
             required:
@@ -231,16 +237,18 @@ spec:
           metadata:
             type: object
           spec:
-            description: "What an L2Advertisement is about: all pools, by all nodes, unless it says less."
+            description: |-
+              Selects the pools to announce by ARP and NDP, and the nodes that announce them. An empty spec
+              selects all pools and all nodes.
             properties:
               interfaces:
-                description: "The interfaces to announce on; unsaid: all."
+                description: The interfaces to announce on. Defaults to all interfaces.
                 items:
                   type: string
                 nullable: true
                 type: array
               ipAddressPoolSelectors:
-                description: Pools by label.
+                description: Label selectors for the pools to announce.
                 items:
                   description: >-
                     A label selector is a label query over a set of resources. The result of
@@ -290,13 +298,15 @@ spec:
                 nullable: true
                 type: array
               ipAddressPools:
-                description: "Pools by name; without these and selectors: all pools."
+                description: |-
+                  The names of the pools to announce. If neither names nor pool selectors are set, all pools
+                  are announced.
                 items:
                   type: string
                 nullable: true
                 type: array
               nodeSelectors:
-                description: "The nodes that may announce; unsaid: all."
+                description: Label selectors for the nodes that may announce. Defaults to all nodes.
                 items:
                   description: >-
                     A label selector is a label query over a set of resources. The result of
@@ -346,12 +356,14 @@ spec:
                 nullable: true
                 type: array
               preferredNodeSelectors:
-                description: The nodes that should rather announce than others.
+                description: >-
+                  Weighted label selectors for the nodes to prefer when the announcing node is
+                  elected.
                 items:
-                  description: A weight for nodes of some labels.
+                  description: A preference weight for the nodes that match a label selector.
                   properties:
                     preference:
-                      description: The nodes.
+                      description: The label selector for the nodes that get this weight.
                       properties:
                         matchExpressions:
                           description: >-
@@ -394,7 +406,9 @@ spec:
                           type: object
                       type: object
                     weight:
-                      description: 1 to 100.
+                      description: >-
+                        The weight of the preference, from 1 to 100. Nodes with a higher weight are
+                        preferred.
                       format: int64
                       maximum: 100.0
                       minimum: 1.0
@@ -406,7 +420,7 @@ spec:
                 nullable: true
                 type: array
               serviceSelectors:
-                description: "The Services that it is about; unsaid: all."
+                description: Label selectors for the Services to announce. Defaults to all Services.
                 items:
                   description: >-
                     A label selector is a label query over a set of resources. The result of
@@ -458,7 +472,7 @@ spec:
             title: L2AdvertisementSpec
             type: object
           status:
-            description: Of a kind that nobody writes back to.
+            description: "An empty status: no controller writes a status for this kind."
             title: NoStatus
             type: object
         type: object
@@ -501,38 +515,42 @@ spec:
           metadata:
             type: object
           spec:
-            description: "Nobody wants anything of a ServiceL2Status: it tells."
+            description: "Empty: a ServiceL2Status only reports status."
             title: ServiceL2StatusSpec
             type: object
           status:
-            description: What an agent writes into a [`ServiceL2Status`].
+            description: >-
+              Reports which node announces a Service by ARP and NDP. Written by that node's
+              agent.
             properties:
               interfaces:
-                description: "The interfaces that it announces on; none: all."
+                description: >-
+                  The interfaces on which the node announces the Service. Empty means all
+                  interfaces.
                 items:
-                  description: An interface by its name.
+                  description: A network interface on which a Service is announced.
                   properties:
                     name:
-                      description: Its name.
+                      description: The name of the interface, such as `eth0`.
                       type: string
                   required:
                   - name
                   type: object
                 type: array
               node:
-                description: The node that announces.
+                description: The name of the node that announces the Service.
                 type: string
               serviceName:
-                description: The Service.
+                description: The name of the announced Service.
                 type: string
               serviceNamespace:
-                description: Its namespace.
+                description: The namespace of the announced Service.
                 type: string
             required:
             - node
             - serviceName
             - serviceNamespace
-            title: AnnouncedStatus
+            title: L2AnnouncementStatus
             type: object
         type: object
     served: true
@@ -574,32 +592,34 @@ spec:
           metadata:
             type: object
           spec:
-            description: "Nobody wants anything of a ServiceBGPStatus: it tells."
+            description: "Empty: a ServiceBGPStatus only reports status."
             title: ServiceBgpStatusSpec
             type: object
           status:
-            description: What an agent writes into a ServiceBGPStatus.
+            description: >-
+              Reports the BGP peers to which a node advertises a Service. Written by that
+              node's agent.
             properties:
               node:
-                description: The node that tells routers.
+                description: The name of the node that advertises the Service by BGP.
                 type: string
               peers:
-                description: The routers that it tells, by the names of their BGPPeers.
+                description: The names of the BGPPeers to which the node advertises the Service.
                 items:
                   type: string
                 type: array
               serviceName:
-                description: The Service.
+                description: The name of the advertised Service.
                 type: string
               serviceNamespace:
-                description: Its namespace.
+                description: The namespace of the advertised Service.
                 type: string
             required:
             - node
             - peers
             - serviceName
             - serviceNamespace
-            title: RoutedStatus
+            title: BgpAnnouncementStatus
             type: object
         type: object
     served: true
@@ -641,7 +661,9 @@ spec:
           metadata:
             type: object
           spec:
-            description: "[`BgpPeer`]'s spec, of `v1beta2` with what only `v1beta1` has."
+            description: |-
+              The settings of the BGP session with one router. Has the fields of `v1beta2`, plus those that
+              exist only in `v1beta1`.
             properties:
               bfdProfile:
                 nullable: true
@@ -775,7 +797,7 @@ spec:
             title: BgpPeerSpec
             type: object
           status:
-            description: Of a kind that nobody writes back to.
+            description: "An empty status: no controller writes a status for this kind."
             title: NoStatus
             type: object
         type: object
@@ -815,7 +837,9 @@ spec:
           metadata:
             type: object
           spec:
-            description: "[`BgpAdvertisement`]'s spec."
+            description: |-
+              Selects the pools to advertise by BGP, the nodes and peers to use, and the attributes of the
+              routes.
             properties:
               aggregationLength:
                 format: int32
@@ -1000,7 +1024,7 @@ spec:
             title: BgpAdvertisementSpec
             type: object
           status:
-            description: Of a kind that nobody writes back to.
+            description: "An empty status: no controller writes a status for this kind."
             title: NoStatus
             type: object
         type: object
@@ -1034,18 +1058,18 @@ spec:
           metadata:
             type: object
           spec:
-            description: "[`Community`]'s spec."
+            description: Defines names for BGP communities, for use in BGPAdvertisements.
             properties:
               communities:
-                description: By name.
+                description: The list of named communities.
                 items:
-                  description: A name for a community.
+                  description: A name for a BGP community value.
                   properties:
                     name:
-                      description: The name.
+                      description: The name by which BGPAdvertisements refer to the community.
                       type: string
                     value:
-                      description: "`65535:65281`."
+                      description: The community value, such as `65535:65281` or `large:65535:1:2`.
                       type: string
                   required:
                   - name
@@ -1056,7 +1080,7 @@ spec:
             title: CommunitySpec
             type: object
           status:
-            description: Of a kind that nobody writes back to.
+            description: "An empty status: no controller writes a status for this kind."
             title: NoStatus
             type: object
         type: object
@@ -1099,7 +1123,7 @@ spec:
           metadata:
             type: object
           spec:
-            description: "[`BfdProfile`]'s spec; times in milliseconds."
+            description: The settings of a BFD session. Intervals are in milliseconds.
             properties:
               detectMultiplier:
                 format: uint32
@@ -1135,7 +1159,7 @@ spec:
             title: BfdProfileSpec
             type: object
           status:
-            description: Of a kind that nobody writes back to.
+            description: "An empty status: no controller writes a status for this kind."
             title: NoStatus
             type: object
         type: object

@@ -48,7 +48,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "The agent at {{ $labels.instance }} is missing or hangs. Its kernel goes on balancing without health checks: see naru status there."
+          summary: "The agent at {{ $labels.instance }} is missing or hangs. Its kernel keeps balancing without health checks: see naru status there."
       - alert: NaruAddressTwice
         expr: count by (ip) (count by (ip, node) (metallb_speaker_announced{protocol!="bgp"} == 1)) > 1
         for: 30s

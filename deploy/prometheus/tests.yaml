@@ -118,7 +118,7 @@ tests:
         eval_time: 50m
         exp_alerts:
           - exp_labels: {severity: critical, job: naru, instance: nuc01}
-            exp_annotations: {summary: 'The agent at nuc01 is missing or hangs. Its kernel goes on balancing without health checks: see naru status there.'}
+            exp_annotations: {summary: 'The agent at nuc01 is missing or hangs. Its kernel keeps balancing without health checks: see naru status there.'}
 
   - name: an address moves, and then two announce it
     interval: 15s

@@ -272,7 +272,7 @@ pub async fn run(options: Options, object: &[u8]) -> anyhow::Result<()> {
     if let Some(hook) = state.notify_hook.take() {
         hook.shut_down().await;
     }
-    tracing::info!("stopping; the kernel goes on balancing until `naru detach`");
+    tracing::info!("stopping; the kernel keeps balancing until `naru detach`");
     Ok(())
 }
 

@@ -32,7 +32,7 @@ const ND_HOP_LIMIT: u32 = 255;
 pub(super) async fn discover_router(interface: &str) -> anyhow::Result<Ipv6Addr> {
     let socket = open_icmpv6_socket(interface);
     let socket = socket.with_context(|| {
-        format!("this node cannot speak on {interface}; correct spec.interface of the BGPPeer")
+        format!("this node cannot peer on {interface}; correct spec.interface of the BGPPeer")
     })?;
     match timeout(DISCOVERY_TIMEOUT, solicit_router(&socket)).await {
         Ok(result) => result.with_context(|| format!("looking for a router on {interface}")),

@@ -42,7 +42,7 @@ Several nodes on one LAN, with the same manifests and the same key on each:
   (umask 077; openssl rand -base64 32 > /etc/naru/gossip.key)
   naru agent --manifests /etc/naru/manifests --interface eth0 --gossip-key /etc/naru/gossip.key
 
-If the agent stops, the kernel goes on balancing, and the next agent takes over without losing a
+If the agent stops, the kernel keeps balancing, and the next agent takes over without losing a
 packet. If there are other nodes, one of them takes over the addresses meanwhile. `naru detach`
 removes Naru from the kernel.
 SIGHUP makes the agent read its manifests or its configuration file again.

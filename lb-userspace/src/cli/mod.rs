@@ -133,7 +133,7 @@ mode dsr do not pass this node, and are not counted.")]
     Top(top::Args),
     /// List the entries of the flow table
     #[command(after_help = "\
-Naru records a flow only if the Maglev table alone cannot find its backend. These are recorded:
+A flow has an entry only if the Maglev table alone cannot find its backend. These have one:
   - flows of round-robin services, and of services with session affinity
   - flows in mode nat, and UDP flows to pods of this node
   - with --gossip-key, all flows of services that are not in mode dsr with policy Cluster

@@ -70,7 +70,7 @@ fn print_status(status: &Status) {
         println!("  note: {note}");
     }
     println!(
-        "in force: {}, {}; pinned in {} (ABI {})",
+        "applied: {}, {}; pinned in {} (ABI {})",
         format_count(status.service_count as u64, "service port"),
         format_count(status.backend_count as u64, "backend"),
         status.pin_dir.display(),
@@ -325,7 +325,7 @@ fn print_members(gossip: &GossipStatus) {
     }
     if gossip.rejected > 0 {
         println!(
-            "{} datagrams were ignored: other nodes use another gossip key, or somebody forges \
+            "{} datagrams were ignored: other nodes use another gossip key, or the sender forges \
              gossip",
             gossip.rejected
         );
@@ -502,7 +502,7 @@ fn print_explanation(explanation: &Explanation) {
         explanation.service.clone().unwrap_or_else(dash)
     );
     let chosen = match (explanation.matched_flow_entry, explanation.slot) {
-        (true, _) => "by the flow's record".to_owned(),
+        (true, _) => "by the flow entry".to_owned(),
         (false, Some(slot)) => format!("by slot {slot}"),
         (false, None) => dash(),
     };

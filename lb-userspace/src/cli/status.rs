@@ -20,7 +20,7 @@ const EXIT_AGENT_HUNG: u8 = 5;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Lines with TROUBLE come first: services without a working backend, and addresses that no node
-answers for. If the agent does not run or hangs, an error says so, and whether the kernel goes on
+answers for. If the agent does not run or hangs, an error says so, and whether the kernel keeps
 balancing.
 
 Examples:
@@ -61,7 +61,7 @@ fn report_request_error(
     let mut error = anyhow::Error::new(error);
     if absent && datapath::is_attached(&dirs.pin_dir) {
         error = error.context(
-            "the kernel goes on balancing, but nothing checks backends, follows changes or \
+            "the kernel keeps balancing, but nothing checks backends, follows changes or \
              announces addresses",
         );
     }

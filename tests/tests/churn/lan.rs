@@ -80,9 +80,9 @@ pub(crate) fn create_network() {
     }
     for name in ["all", "uplink"] {
         let path = format!("/proc/sys/net/ipv4/conf/{name}/forwarding");
-        std::fs::write(path, "cannot enable forwarding").expect("a sysctl of this namespace");
+        std::fs::write(path, "1").expect("cannot enable forwarding");
     }
-    let index = if_nametoindex("the uplink does not exist").expect("it was made");
+    let index = if_nametoindex("uplink").expect("the uplink does not exist");
     UPLINK_IFINDEX.get_or_init(|| index);
 }
 

@@ -110,7 +110,10 @@ impl NodeAgent {
         let status = self.fetch_status();
         for warning in status["warnings"].as_array().unwrap() {
             let text = warning.to_string();
-            let expected = ["has mode nat, and routers are told", "is down, so it sends"];
+            let expected = [
+                "has mode nat, and its address is advertised",
+                "is down, so it sends",
+            ];
             assert!(
                 expected.iter().any(|phrase| text.contains(phrase)),
                 "{warning}"

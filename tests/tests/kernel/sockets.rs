@@ -79,7 +79,7 @@ fn send_tcp_requests() -> Vec<String> {
         stream.write_all(b"GET / HTTP/1.0\r\n\r\n").unwrap();
         let mut response = String::new();
         stream.read_to_string(&mut response).unwrap();
-        let (_, body) = response.split_once("an HTTP response").expect("an answer");
+        let (_, body) = response.split_once("\r\n\r\n").expect("an HTTP response");
         body.trim().to_owned()
     };
     (0..6).map(send_request).collect()

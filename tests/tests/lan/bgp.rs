@@ -135,7 +135,7 @@ fn bird_has_a_route_to_a_vip_only_while_the_node_can_serve_it() {
     write_bgp_resources(&scene.manifests, "ferry, interface: eth7");
     wait_until("the missing interface is reported", || {
         let output = session()["error"].to_string();
-        output.contains("cannot speak on eth7; correct spec.interface")
+        output.contains("cannot peer on eth7; correct spec.interface")
     });
     write_bgp_resources(&scene.manifests, "ferry");
     wait_until("the session is established", || {

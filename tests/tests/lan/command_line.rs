@@ -125,7 +125,7 @@ fn flows_are_listed_with_their_states_and_counted_per_service_and_backend() {
         ("flows", "established"),
         (
             "explain 192.168.56.1:30001 192.168.56.11:80",
-            "by the flow's record",
+            "by the flow entry",
         ),
     ] {
         scene.cli_json(command);

@@ -145,12 +145,12 @@ fn a_client_on_a_backend_node_reaches_all_pods_in_dsr_mode() {
     let served = probe::tcp_responders(nuc02, 20_000..20_010, probe::socket_addr(VIP, 80));
     assert_same_pods(&served, cluster.pods());
     assert!(
-        cluster.verdict_count("NAT to pods on the client's node") > 0,
-        "to the pods beside it"
+        cluster.verdict_count("forward_nat") > 0,
+        "NAT to pods on the client's node"
     );
     assert!(
-        cluster.verdict_count("DSR to pods on nuc03") > 0,
-        "to those of nuc03"
+        cluster.verdict_count("forward_dsr") > 0,
+        "DSR to pods on nuc03"
     );
 }
 

@@ -184,7 +184,7 @@ fn connections_survive_changes_of_the_routers_ecmp_next_hops() {
     site.cluster.agent("nuc02").unwrap().restart().unwrap();
     site.wait_for_next_hops(4);
     assert_open(&mut connections, "after the node has advertised them again");
-    let nat_fallback_warning = "node nuc02 has no address that packets can be handed over to";
+    let nat_fallback_warning = "node nuc02 has no address that DSR can forward packets to";
     assert!(
         !agent.read_log()[logged..].contains(nat_fallback_warning),
         "no NAT fallback while nuc02 restarts"

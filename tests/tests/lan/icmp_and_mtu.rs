@@ -87,12 +87,12 @@ fn fragmented_datagrams_are_delivered_and_path_mtu_discovery_works_for_downloads
         lower_mtu_towards_client(&scene);
         assert_all_pods_echo(&scene);
         assert!(
-            total_verdict_count(&scene, "to a local pod {args:?}") > 0,
-            "to a pod here {args:?}"
+            total_verdict_count(&scene, "error_local") > 0,
+            "to a local pod {args:?}"
         );
         assert!(
-            total_verdict_count(&scene, "to a remote pod {args:?}") > 0,
-            "to a pod elsewhere {args:?}"
+            total_verdict_count(&scene, "error_nat") > 0,
+            "to a remote pod {args:?}"
         );
     }
 }

@@ -160,8 +160,8 @@ fn route_lookups_classify_endpoints_as_local_remote_or_unreachable() {
         node.ip("route add 10.244.2.9/32 dev pod0");
         routes.sync_addresses(&net, all.clone()).await.unwrap();
         assert!(
-            !local(&routes).contains(&parse_ip("the cached route must be reused")),
-            "asked again"
+            !local(&routes).contains(&parse_ip("10.244.2.9")),
+            "the cached route must be reused"
         );
         routes = RouteCache::default();
         routes.sync_addresses(&net, all).await.unwrap();

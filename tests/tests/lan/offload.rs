@@ -99,7 +99,7 @@ fn host_bypass_is_disabled_for_a_pod_with_foreign_tc_filters_unless_forced() {
     let filters = ["qdisc", "add", "dev", &veth, "clsact"];
     scene.node().run("tc", &filters).unwrap();
     wait_until("the TC filters are detected", || {
-        pods(&scene)[&veth] == "filters of TC are there"
+        pods(&scene)[&veth] == "other TC filters are attached"
     });
     scene.restart_agent_with(&["--local-path", "direct"]);
     wait_until("the TC filters are ignored", || {

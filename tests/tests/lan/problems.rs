@@ -16,7 +16,7 @@ use crate::{
     },
 };
 
-const STILL_BALANCING_MESSAGE: &str = "the kernel goes on balancing";
+const STILL_BALANCING_MESSAGE: &str = "the kernel keeps balancing";
 
 /// Runs `naru status` and returns its exit code and its combined stdout and stderr.
 fn run_status(scene: &Scene, args: &[&str]) -> (i32, String) {

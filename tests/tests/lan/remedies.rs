@@ -69,7 +69,7 @@ fn adding_the_suggested_reply_interface_keeps_the_discovered_interfaces() {
     lab.netns("client").set_sysctls(&loose).unwrap();
     let mut scene = Scene::start_with_discovery(lab, manifests, &[]);
 
-    let args = scene.extract_remedy("answers leave by interface eth1", "; add ");
+    let args = scene.extract_remedy("replies leave by interface eth1", "; add ");
     scene.restart_with_discovery(&args);
     assert_eq!(scene.attached_interfaces(), [UPLINK, "eth1"]);
     scene.assert_all_pods_serve();

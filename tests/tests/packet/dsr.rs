@@ -62,8 +62,8 @@ pub(crate) fn register_tests() {
             }
             assert_eq!(
                 node.flow_state(&V4.client_addr(1)),
-                "a DSR flow is established without a reply",
-                "without a reply"
+                "established",
+                "a DSR flow is established without a reply"
             );
             assert_eq!(
                 node.flow_state(&V4.client_addr(0)),

@@ -138,8 +138,8 @@ pub(crate) fn register_tests() {
             );
             let (source, _) = src_and_dst(&out);
             assert!(
-                source.starts_with("the source must be the egress interface's address"),
-                "the egress's own address"
+                source.starts_with("10.7.0.1:"),
+                "the source must be the egress interface's address"
             );
             let expected = packet.with_src(&source).with_dst(backend).with_ttl(63);
             let expected = expected.with_macs(east.mac, neighbour_mac(east, 9));

@@ -213,7 +213,7 @@ impl Speaker {
                 interface = self.interface_name,
                 by = %sender,
                 conflicts,
-                "another station uses an address that is claimed here",
+                "another host uses an address that is claimed here",
             );
         }
     }

@@ -27,7 +27,7 @@ impl fmt::Display for Dump<'_> {
         f.write_str("services\n")?;
         for (index, table) in &image.services {
             let name = match index.checked_sub(MAX_SERVICES as u32) {
-                Some(service) => format!("handed over to {service}"),
+                Some(service) => format!("DSR from peers to {service}"),
                 None => {
                     (image.service_names.get(index)).map_or_else(|| "?".into(), ToString::to_string)
                 }

@@ -197,7 +197,7 @@ fn find_responsive_servers(servers: BTreeSet<SocketAddr>) -> BTreeSet<SocketAddr
             Ok((_, socket)) => pending.push((server, socket)),
             Err(error) => {
                 let error: io::Error = error;
-                tracing::debug!("asking {server} whether it answers: {error}");
+                tracing::debug!("cannot probe {server}: {error}");
             }
         }
     }

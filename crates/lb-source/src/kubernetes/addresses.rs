@@ -106,7 +106,7 @@ pub(super) fn parse_addresses(
                 .as_deref()
                 .unwrap_or(LOAD_BALANCER_CLASS);
             reporter.warn(format!(
-                "another load balancer gives it addresses: {other_class} (naru's class is {own_class})"
+                "another load balancer assigns its addresses: {other_class} (naru's class is {own_class})"
             ));
             // The other load balancer forwards traffic to the node ports, or assigns an address
             // that the nodes must serve themselves.

@@ -52,7 +52,7 @@ fn translate_node(node: &Node, reporter: &mut ObjectReporter<'_>) -> lb_model::N
     }
     if translated.addresses.is_empty() {
         reporter.warn(
-            "it has no InternalIP among status.addresses, so no packet can be handed over \
+            "it has no InternalIP among status.addresses, so DSR cannot forward packets \
                     to it",
         );
     }

@@ -69,7 +69,7 @@ async fn scan_and_attach_pod_veths(
         } else if link.has_qdisc {
             Some("a queue limits its rate")
         } else if with_tc_filters.contains(&link.index) {
-            Some("filters of TC are there")
+            Some("other TC filters are attached")
         } else {
             None
         };

@@ -318,7 +318,7 @@ fn check_dsr_fallback_to_nat(
                      mode dsr are reached by nat; run naru there with the same --gossip-key"
                 ),
                 Some(node) => format!(
-                    "node {node} has no address that packets can be handed over to, so its endpoints \
+                    "node {node} has no address that DSR can forward packets to, so its endpoints \
                      of services in mode dsr are reached by nat; add an InternalIP of each family to \
                      both nodes' Node objects, and run the same version of naru there"
                 ),
@@ -345,7 +345,7 @@ fn check_ecmp_compatibility(applied_desired: &DesiredState) -> impl Iterator<Ite
             _ => return None,
         };
         Some(format!(
-            "{name} has {choice}, and routers are told its address by BGP: its connections break when a \
+            "{name} has {choice}, and its address is advertised by BGP: its connections break when a \
              router sends them to another node; leave that choice out"
         ))
     })

@@ -398,7 +398,7 @@ fn describe_probe_loss(
              have it accept them, or look for a NetworkPolicy"
         ),
         LastSeen::ReplyArrived => format!(
-            "{summary}: this host drops its answers{dropped_by}; have its firewall accept what comes from {}, see \
+            "{summary}: this host drops its replies{dropped_by}; have its firewall accept what comes from {}, see \
              `nft list ruleset` or `iptables-save`",
             backend.ip()
         ),
@@ -413,7 +413,7 @@ fn describe_probe_loss(
             let name = link.map_or("another", |link| &link.name);
             let arguments = interfaces::arguments_to_add_interface(selectors, name);
             format!(
-                "{summary}: its answers leave by interface {name}, which Naru is not attached to; add \
+                "{summary}: its replies leave by interface {name}, which Naru is not attached to; add \
                  {arguments}, or correct the routes (`ip rule`, `ip route`)"
             )
         }

@@ -5,11 +5,11 @@ use crate::control::SourceStatus;
 /// Describes whether the source's configuration is applied or was rejected.
 pub(crate) fn format_source_state(source: &SourceStatus) -> String {
     match (source.is_current, source.age_secs) {
-        (true, Some(age)) => format!("in force since {}", format_duration(age)),
+        (true, Some(age)) => format!("applied {} ago", format_duration(age)),
         (false, Some(_)) => "REFUSED where there is a problem; the last valid version stays in \
                              force"
             .to_owned(),
-        (_, None) => "REFUSED; the previous agent's settings stay in force".to_owned(),
+        (_, None) => "REFUSED; the previous agent's settings stay in effect".to_owned(),
     }
 }
 

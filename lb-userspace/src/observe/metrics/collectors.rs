@@ -190,7 +190,7 @@ fn encode_config_status(
         encoder,
         MetricKind::Gauge,
         "metallb_k8s_client_config_loaded_bool",
-        "1 if a valid configuration is in force",
+        "1 if a valid configuration is applied",
         unlabelled(loaded),
     )?;
     encode_metric_family(
@@ -344,7 +344,7 @@ impl Collector for AgentMetrics {
             ),
             (
                 "responses_sent",
-                "Answers to ARP and NDP requests for an address",
+                "Replies to ARP and NDP requests for an address",
                 |claim| claim.responses_sent,
             ),
             (

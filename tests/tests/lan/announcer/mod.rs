@@ -284,11 +284,7 @@ fn arp_is_answered_only_for_claimed_addresses() {
         assert_eq!(lan.client.exec(check).await.status.code(), Some(1));
 
         responder.deadline.expire_now();
-        assert_eq!(
-            lan.run_arping(VIP).await,
-            "the deadline has expired",
-            "nobody vouches for it"
-        );
+        assert_eq!(lan.run_arping(VIP).await, "", "the deadline has expired");
         responder.deadline.renew(Duration::from_secs(60)).unwrap();
         assert_eq!(lan.run_arping(VIP).await, node.mac.to_string());
         responder.set_claims(&node, Claims::new()).await;

@@ -96,17 +96,17 @@ fn sender_is_parsed_from_requests_replies_solicitations_and_advertisements() {
 #[test]
 fn malformed_frames_probes_and_frames_for_other_hosts_are_ignored() {
     let cases: [Case; 21] = [
-        ("to another station", Arp, &[(0, &[0x02, 0, 0, 0, 0, 0x0c])]),
+        ("to another host", Arp, &[(0, &[0x02, 0, 0, 0, 0, 0x0c])]),
         ("to a group", Arp, &[(0, &[0x01, 0, 0x5e, 0, 0, 1])]),
         ("not ARP", Arp, &[(12, &[0x08, 0x00])]),
         ("not Ethernet", Arp, &[(14, &[0, 6])]),
         ("not IPv4", Arp, &[(16, &[0x86, 0xdd])]),
-        ("a wrong length of hardware addresses", Arp, &[(18, &[8])]),
+        ("a wrong hardware address length", Arp, &[(18, &[8])]),
         ("a wrong length of protocol addresses", Arp, &[(19, &[16])]),
         ("sent by a group", Arp, &[(22, &[0xff; 6])]),
         ("sent by nobody", Arp, &[(22, &[0; 6])]),
         ("a probe has no address yet", Arp, &[(28, &[0; 4])]),
-        ("to another station", Ndp, &[(0, &[2, 0, 0, 0, 0, 0x0c])]),
+        ("to another host", Ndp, &[(0, &[2, 0, 0, 0, 0, 0x0c])]),
         ("not IPv6", Ndp, &[(12, &[0x08, 0x00])]),
         ("not ICMPv6", Ndp, &[(20, &[17])]),
         ("through a router", Ndp, &[(21, &[254])]),

@@ -424,7 +424,7 @@ fn api_errors_and_incomplete_lists_do_not_remove_services() {
     let during_outage = translate_store(&mut store);
     assert_eq!(during_outage.desired, before.desired);
     let expected = "Service objects cannot be watched: 404 it says 404; the last answer of the API server \
-                stays in force";
+                stays in effect";
     assert_eq!(during_outage.warnings.len(), 1 + before.warnings.len());
     let is_reported = during_outage
         .warnings
