@@ -1,4 +1,4 @@
-# What `naru agent --kubernetes` may do: read what it serves, and tell what it announces.
+# Permissions of `naru agent --kubernetes`: read the objects that it serves, and report its announcements.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -22,12 +22,12 @@ rules:
   - apiGroups: [gateway.networking.k8s.io]
     resources: [gatewayclasses, gateways, tcproutes, udproutes, referencegrants]
     verbs: [list, watch]
-  # What MetalLB up to 0.12 was configured by, in metallb-system.
+  # The ConfigMap in metallb-system that configured MetalLB up to version 0.12.
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [config]
     verbs: [list, watch]
-  # For events of Services and Gateways whose addresses it announces.
+  # For Events about the Services and Gateways whose addresses the agent announces.
   - apiGroups: [""]
     resources: [services]
     verbs: [get]
@@ -74,7 +74,7 @@ rules:
     resources: [secrets]
     resourceNames: [naru-gossip]
     verbs: [get, update]
-  # To tell the removal of Naru from a restart.
+  # To distinguish an uninstall of Naru from a restart.
   - apiGroups: [apps]
     resources: [daemonsets]
     resourceNames: [naru-agent]
@@ -94,7 +94,7 @@ subjects:
     name: naru-agent
     namespace: naru-system
 ---
-# To tell a slow restart of kube-proxy from its removal.
+# To distinguish a slow restart of kube-proxy from its removal.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:

@@ -9,7 +9,7 @@ spec:
   selector:
     matchLabels: {app: naru-agent}
   updateStrategy:
-    # The kernel part goes on while an agent is replaced.
+    # The kernel program keeps forwarding while an agent is replaced.
     rollingUpdate: {maxUnavailable: 1}
   template:
     metadata:
@@ -45,16 +45,16 @@ spec:
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
-            # The runtimes' own profile denies writing below /sys/fs/bpf, and so does SELinux's type
-            # of other containers.
+            # The container runtimes' default AppArmor profile and the default SELinux container
+            # type both deny writes below /sys/fs/bpf.
             appArmorProfile: {type: Unconfined}
             seLinuxOptions: {type: spc_t, level: s0}
             capabilities:
               drop: [ALL]
-              # The last two are for connected UDP sockets of pods whose backend is gone.
+              # The last two are needed to close connected UDP sockets of pods whose backend is gone.
               add: [BPF, PERFMON, NET_ADMIN, NET_RAW, SYS_ADMIN, SYS_PTRACE]
           resources:
-            # The tables in the kernel count, too: some 130 MiB, and 8 more for each CPU.
+            # The BPF maps are charged to the pod too: about 130 MiB, plus 8 MiB per CPU.
             requests: {cpu: 50m, memory: 256Mi}
           volumeMounts:
             - {name: bpf, mountPath: /sys/fs/bpf}

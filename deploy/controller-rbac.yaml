@@ -1,4 +1,4 @@
-# What `naru controller` may do: read what it gives addresses by, and write who has which.
+# Permissions of `naru controller`: read the inputs of address allocation, and write the results.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -28,7 +28,7 @@ rules:
   - apiGroups: [gateway.networking.k8s.io]
     resources: [gatewayclasses, gateways, tcproutes, udproutes, referencegrants]
     verbs: [list, watch]
-  # What MetalLB up to 0.12 was configured by, in metallb-system.
+  # The ConfigMap in metallb-system that configured MetalLB up to version 0.12.
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [config]
@@ -72,7 +72,7 @@ subjects:
     name: naru-controller
     namespace: naru-system
 ---
-# Of several, which one works.
+# For leader election among the controllers.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -86,7 +86,7 @@ rules:
     resources: [leases]
     resourceNames: [naru-controller]
     verbs: [get, update]
-  # What agents have found out about addresses that other machines use.
+  # To read the agents' reports of addresses that other machines use.
   - apiGroups: [metallb.io]
     resources: [servicel2statuses]
     verbs: [list]

@@ -1,4 +1,4 @@
-# Of two one works, and the other one waits for its end.
+# Two replicas with leader election: one is active, and the other is on standby.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

@@ -1,4 +1,4 @@
-# The key by which the nodes authenticate each other. The first agent writes it into the field `key`.
+# The shared key that authenticates gossip between nodes. The first agent writes it into the field `key`.
 # Applying this file again keeps the key.
 apiVersion: v1
 kind: Secret

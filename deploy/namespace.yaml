@@ -1,10 +1,10 @@
-# Where Naru's own objects are.
+# The namespace of Naru's own objects.
 apiVersion: v1
 kind: Namespace
 metadata:
   name: naru-system
   labels:
-    # The API server sets this label anyway. Written here, `kubectl delete -l` can select by it.
+    # The API server sets this label anyway. It is listed so that `kubectl delete -l` can select by it.
     kubernetes.io/metadata.name: naru-system
-    # The agent is a part of the node: it loads BPF programs and uses its network.
+    # The agent needs host privileges: it loads BPF programs and uses the host network.
     pod-security.kubernetes.io/enforce: privileged

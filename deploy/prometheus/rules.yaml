@@ -1,4 +1,4 @@
-# Rules for Prometheus, of Naru's metrics (docs/monitoring.md): promtool check rules rules.yaml
+# Prometheus rules for Naru's metrics (docs/monitoring.md). To validate: promtool check rules rules.yaml
 groups:
   - name: naru
     rules:
@@ -43,7 +43,8 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has no BGP session with {{ $labels.peer }}: naru bgp says why."
       - alert: NaruAgentSilent
-        # Of targets that were agents before: a hung agent answers no scrape, a missing one neither.
+        # Matches targets that were agents in the last week. Scrapes fail for a hung agent and for a
+        # missing one.
         expr: up == 0 and on (job, instance) last_over_time(naru_build[1w])
         for: 1m
         labels: {severity: critical}

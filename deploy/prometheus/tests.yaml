@@ -1,4 +1,4 @@
-# What the rules make of metrics, minute by minute: promtool test rules tests.yaml
+# Unit tests of the rules. To run: promtool test rules tests.yaml
 rule_files: [rules.yaml]
 evaluation_interval: 30s
 tests:
@@ -126,7 +126,7 @@ tests:
       - {series: 'metallb_speaker_announced{instance="nuc01", ip="192.168.56.11", node="nuc01", service="default/web"}', values: '1x4 1 stale'}
       - {series: 'metallb_speaker_announced{instance="nuc02", ip="192.168.56.11", node="nuc02", service="default/web"}', values: '_x4 1x20'}
       - {series: 'metallb_speaker_announced{instance="nuc03", ip="192.168.56.11", node="nuc03", service="default/web"}', values: '_x12 1x20'}
-      # Routers may hear of one address from every node.
+      # Every node may advertise the same address by BGP.
       - {series: 'metallb_speaker_announced{instance="nuc01", ip="10.99.7.1", node="nuc01", protocol="bgp"}', values: '1x32'}
       - {series: 'metallb_speaker_announced{instance="nuc02", ip="10.99.7.1", node="nuc02", protocol="bgp"}', values: '1x32'}
     alert_rule_test:

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Makes a client of a machine: it only asks. May be run again.
+# Provisions the client machine, which only sends requests. Idempotent.
 set -euo pipefail
 
 # shellcheck source-path=SCRIPTDIR source=lib.sh

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# With a cluster: keeps the manifests directory as the cluster is, and gives the agent the
-# rights to look after the sockets of pods.
+# For a node in a cluster: keeps the manifest directory in sync with the API server, and gives the
+# agent the privileges to manage the sockets of pods.
 set -euo pipefail
 
 # shellcheck source-path=SCRIPTDIR source=lib.sh
@@ -55,5 +55,5 @@ systemctl daemon-reload
 systemctl enable --quiet naru-follow-cluster
 systemctl restart naru-follow-cluster
 wait_for 120 "the cluster's manifests are there" test -s /etc/naru/manifests/cluster.yaml
-# The cluster has Nodes of its own.
+# The cluster provides the Node objects.
 rm -f /etc/naru/manifests/nodes.yaml

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Asks the cluster's API once a second and writes what has changed to the directory of
-# manifests: naru-follow-cluster KUBECTL...
+# Polls the API server once per second and writes changes to the manifest directory. Usage:
+# naru-follow-cluster KUBECTL...
 set -euo pipefail
 
 file=/etc/naru/manifests/cluster.yaml

@@ -1,14 +1,13 @@
 #!/usr/bin/env bash
-# k3s with Flannel: the server on the control plane, agents elsewhere. Without its own
-# load balancer, whose part Naru has, and without Traefik, which would take an address.
+# Installs k3s with Flannel: the server on the control plane node, and agents on the others.
+# Disables ServiceLB, which Naru replaces, and Traefik, which would take an address.
 set -euo pipefail
 
 # shellcheck source-path=SCRIPTDIR source=lib.sh
 source "$PROVISION/lib.sh"
 
 need curl ca-certificates
-# The first interface has the same address in every machine: nodes and Flannel must not
-# take that.
+# The first interface has the same address on every machine, so k3s and Flannel must not use it.
 args=(--node-ip "$ADDRESS" --flannel-iface "$LAN")
 if [[ $ADDRESS == "$CONTROL_PLANE" ]]; then
     bash "$PROVISION/reader-token.sh"

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# kubeadm with containerd and Flannel, as in the tutorials.
+# Installs a kubeadm cluster with containerd and Flannel, as in the tutorials.
 set -euo pipefail
 
 # shellcheck source-path=SCRIPTDIR source=lib.sh
@@ -28,13 +28,13 @@ install_kubernetes() {
     mkdir -p /etc/apt/keyrings
     curl --silent --show-error --fail --location "$url/Release.key" | gpg --dearmor --yes -o "$key"
     echo "deb [signed-by=$key] $url/ /" >/etc/apt/sources.list.d/kubernetes.list
-    # The first interface has the same address in every machine.
+    # The first interface has the same address on every machine.
     echo "KUBELET_EXTRA_ARGS=--node-ip=$ADDRESS" >/etc/default/kubelet
     need kubelet kubeadm kubectl
     apt-mark hold kubelet kubeadm kubectl >/dev/null
 }
 
-# kubeadm wants a token of a form of its own.
+# kubeadm requires its own token format.
 token() {
     local secret
     secret=$(<"$SHARED/cluster.token")
@@ -59,7 +59,7 @@ apiServer:
 END
     kubeadm init --config /etc/naru/cluster/kubeadm.yaml
     install -D -m 0600 /etc/kubernetes/admin.conf /root/.kube/config
-    # Flannel takes the interface of the default route where it is not told otherwise.
+    # By default, Flannel uses the interface of the default route.
     curl --silent --show-error --fail --location "$FLANNEL" |
         sed "s|- --kube-subnet-mgr|&\n        - --iface=$LAN|; s|10.244.0.0/16|$PODS|" |
         kubectl apply -f -

@@ -1,4 +1,4 @@
-# What the provisioning scripts share. Sourced by them.
+# Helper functions that the provisioning scripts source.
 # shellcheck shell=bash
 
 say() {
@@ -10,7 +10,7 @@ die() {
     exit 1
 }
 
-# The interface that has an address.
+# Prints the name of the interface that has the given address.
 interface_of() {
     local name
     name=$(ip -o -4 addr show to "$1/32" | awk '{ print $2; exit }')
@@ -18,7 +18,7 @@ interface_of() {
     echo "$name"
 }
 
-# Runs a command every second until it succeeds, for so many seconds at most.
+# Runs a command every second until it succeeds, for at most the given number of seconds.
 wait_for() {
     local seconds=$1 what=$2
     shift 2
@@ -32,7 +32,7 @@ wait_for() {
     done
 }
 
-# Installs packages that are not there yet.
+# Installs the packages that are missing.
 need() {
     local missing=() package
     for package in "$@"; do

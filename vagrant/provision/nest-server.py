@@ -7,12 +7,12 @@ import sys
 
 
 class Who(http.server.BaseHTTPRequestHandler):
-    """One request."""
+    """Handles one HTTP connection."""
 
     protocol_version = "HTTP/1.1"
 
     def do_GET(self):
-        """Answers."""
+        """Responds with the host name."""
         body = (socket.gethostname() + "\n").encode()
         self.send_response(200)
         self.send_header("Content-Type", "text/plain")
@@ -21,7 +21,7 @@ class Who(http.server.BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def log_message(self, *_):
-        """Says nothing: a line for each request would fill the journal."""
+        """Logs nothing, because a line per request would fill the journal."""
 
 
 address, port = sys.argv[1], int(sys.argv[2])

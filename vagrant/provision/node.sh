@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Makes a node of a machine: the package, its manifests and its service; and, by CLUSTER, a
-# cluster or a server of the node's own. May be run again.
+# Provisions a node: installs the package, its manifests and its service, and then a cluster or a
+# standalone HTTP server, depending on CLUSTER. Idempotent.
 #
 #   ADDRESS         this node's address on the host-only network
 #   CLUSTER         none, k3s or kubeadm
-#   CONTROL_PLANE   the address of the node with the cluster's API
-#   PODS            the network of pods
+#   CONTROL_PLANE   the address of the node that runs the API server
+#   PODS            the pod CIDR
 #   VIP             the address of the service that all nodes serve
 set -euo pipefail
 
@@ -22,12 +22,12 @@ install_package() {
     local deb=$SHARED/naru.deb
     [[ -f $deb ]] || die "there is no package to install; on the host: cargo xtask package"
     say "installing $(dpkg-deb --field "$deb" Package Version | tr '\n' ' ')"
-    # Quick, and without a mirror, where all that it needs is there. Configuration is
-    # written below, whatever was changed by hand.
+    # dpkg is fast and needs no mirror if all dependencies are installed. The configuration is
+    # rewritten below, regardless of manual changes.
     dpkg --force-confold --install "$deb" || apt-get install --yes --quiet "$deb"
 }
 
-# Naru sends packets on to other nodes, and the kernel's stack the first one to each.
+# Naru forwards packets to other nodes, and the kernel's stack forwards the first packet to each.
 forward_packets() {
     echo "net.ipv4.conf.$LAN.forwarding = 1" >/etc/sysctl.d/60-naru.conf
     sysctl --quiet --load /etc/sysctl.d/60-naru.conf

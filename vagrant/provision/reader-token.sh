@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# On the control plane, before the API starts: the token by which every node's Naru reads
-# the cluster. It is what the machines share, since a node's own identity may not read
-# EndpointSlices.
+# Runs on the control plane node before the API server starts. Installs the token with which every
+# node's Naru reads the cluster. The machines share one token, because a node's own identity may not
+# read EndpointSlices.
 set -euo pipefail
 
 install -d -m 0700 /etc/naru/cluster

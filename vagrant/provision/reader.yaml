@@ -1,4 +1,4 @@
-# What Naru reads of the cluster.
+# Naru's read permissions in the cluster.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:

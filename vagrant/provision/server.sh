@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Without a cluster: an HTTP server on the node, and the manifests that make all nodes'
-# servers one service.
+# For a node without a cluster: installs an HTTP server, and the manifests that combine the servers
+# of all nodes into one service.
 set -euo pipefail
 
 # shellcheck source-path=SCRIPTDIR source=lib.sh

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: naru
-description: A load balancer in the kernel of the nodes, with addresses for Services of type LoadBalancer.
+description: An eBPF load balancer that allocates, announces and serves the addresses of Services of type LoadBalancer.
 type: application
 version: 0.1.0
 appVersion: 0.1.0

@@ -3,7 +3,7 @@
 image:
   repository: naru.invalid/naru
   tag: ""
-  # Kubernetes' own choice unless said: Always, IfNotPresent or Never.
+  # Always, IfNotPresent or Never. If empty, Kubernetes' default applies.
   pullPolicy: ""
 imagePullSecrets: []
 
@@ -20,52 +20,52 @@ apiServer:
 # The interfaces to attach to, such as [eth0, flannel.1]. By default the agent finds them.
 interfaces: []
 
-# Of Services of type LoadBalancer those of this class alone, such as naru.dev/naru. For running
-# beside another load balancer.
+# Serve only LoadBalancer Services of this class, such as naru.dev/naru. Use this to run beside
+# another load balancer.
 loadBalancerClass: ""
 
-# By this key nodes trust each other.
+# The shared key that authenticates gossip between nodes.
 gossip:
-  # A Secret with a field `key`. Without one the chart makes naru-gossip, once: upgrades keep it.
-  # Name one where the chart is rendered away from the cluster (helm template, Argo CD), since the
-  # chart cannot see the last key there.
+  # The name of a Secret with a field `key`. If empty, the chart creates naru-gossip once, and
+  # upgrades keep it. Set this if the chart is rendered without access to the cluster (helm
+  # template, Argo CD), because it cannot look up the existing key there.
   existingSecret: ""
 
-# The CustomResourceDefinitions of pools and advertisements. `auto`: those that nobody else has
-# installed, such as MetalLB; all, where the chart is rendered away from the cluster. true: all of
-# them, false: none. They and the pools stay when the chart is uninstalled.
+# Whether to install the CRDs of pools and advertisements: true, false or auto. `auto` skips CRDs
+# that something else, such as MetalLB, has installed; without access to the cluster it renders all
+# of them. The CRDs and the pools remain when the chart is uninstalled.
 crds: auto
 
 metrics:
   # Whether agents and controllers serve metrics for Prometheus.
   enabled: false
-  # Where they listen, each in its pod; $(POD_IP) is the node's address for an agent. Where pods
-  # have IPv6 addresses alone: "[$(POD_IP)]". Whoever reaches it may read.
+  # The listen address in each pod. For an agent, $(POD_IP) is the node's address. If pods have only
+  # IPv6 addresses, use "[$(POD_IP)]". The endpoint has no authentication.
   address: $(POD_IP)
   port: 7948
-  # For the Prometheus operator: what to scrape, and the alerts of deploy/prometheus/rules.yaml.
+  # For the Prometheus operator: a PodMonitor, and the alerts of deploy/prometheus/rules.yaml.
   podMonitor: false
   prometheusRule: false
   # The dashboard deploy/grafana/naru.json as a ConfigMap, for Grafana's sidecar.
   dashboard: false
-  # Labels of these three, by which the operator and the sidecar choose.
+  # Labels for these three objects, by which the operator and the sidecar select them.
   labels: {}
 
 agent:
-  # Further flags of `naru agent`.
+  # Additional flags for `naru agent`.
   args: []
-  # The tables in the kernel count, too: some 130 MiB, and 8 more for each CPU.
+  # The BPF maps are charged to the pod too: about 130 MiB, plus 8 MiB per CPU.
   resources:
     requests: {cpu: 50m, memory: 256Mi}
   nodeSelector: {}
-  # Every node, also one that nothing else may run on.
+  # Run on every node, including tainted ones.
   tolerations:
     - operator: Exists
 
 controller:
-  # Of several one works, and the others wait for its end.
+  # The replicas elect a leader: one is active, and the others are on standby.
   replicas: 2
-  # Further flags of `naru controller`.
+  # Additional flags for `naru controller`.
   args: []
   resources:
     requests: {cpu: 10m, memory: 32Mi}

@@ -1,8 +1,9 @@
-"""Asks for a URL again and again, a connection for each time, and writes a line for each
-request: when it ended, in seconds, the link address that the URL's host then had, and who
-answered, or `!` and why nobody did.
+"""Requests a URL repeatedly, each time on a new connection, and prints one line per request:
+its end time in seconds, the MAC address of the URL's host at that time, and the response body,
+or `!` and the error.
 
-probe.py URL SECONDS COUNT PAUSE: every PAUSE seconds, until COUNT are done (0: until SIGTERM)
+Usage: probe.py URL TIMEOUT COUNT PAUSE. Sends COUNT requests (0: until SIGTERM), one every PAUSE
+seconds.
 """
 
 import signal

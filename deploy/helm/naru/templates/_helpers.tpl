@@ -1,4 +1,4 @@
-{{/* What Helm's objects are known by. */}}
+{{/* The labels of all objects of the release. */}}
 {{- define "naru.labels" -}}
 app.kubernetes.io/name: naru
 app.kubernetes.io/instance: {{ .Release.Name }}
@@ -15,7 +15,7 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{ .Values.gossip.existingSecret | default "naru-gossip" }}
 {{- end }}
 
-{{/* Whether an object of the cluster, or none, may be this release's: (list $ OBJECT). */}}
+{{/* Non-empty if a looked-up object does not exist or belongs to this release. Takes (list $ OBJECT). */}}
 {{- define "naru.mine" -}}
 {{- $root := index . 0 }}
 {{- $annotations := dig "metadata" "annotations" dict (index . 1) }}
@@ -24,7 +24,7 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- if or (not (index . 1)) (and (eq $name $root.Release.Name) (eq $namespace $root.Release.Namespace)) }}yes{{ end }}
 {{- end }}
 
-{{/* The objects of a file of deploy/, in the release's namespace: (list $ FILE). */}}
+{{/* Renders the objects of a file from deploy/ into the release's namespace. Takes (list $ FILE). */}}
 {{- define "naru.objects" -}}
 {{- $root := index . 0 }}
 {{- $text := $root.Files.Get (printf "files/%s" (index . 1)) }}
@@ -36,7 +36,7 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- end }}
 {{- end }}
 
-{{/* Flags of agents and controllers alike, then these: (list $ ARGS). */}}
+{{/* Renders the flags that agents and controllers share, followed by ARGS. Takes (list $ ARGS). */}}
 {{- define "naru.args" -}}
 {{- $values := (index . 0).Values }}
 {{- with $values.loadBalancerClass }}

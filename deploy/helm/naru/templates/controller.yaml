@@ -1,4 +1,4 @@
-# Of several one works, and the others wait for its end.
+# The replicas elect a leader: one is active, and the others are on standby.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

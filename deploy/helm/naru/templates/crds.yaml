@@ -6,7 +6,7 @@
 {{- $there := lookup $crd.apiVersion $crd.kind "" $crd.metadata.name }}
 {{- if or (eq $crds "true") (include "naru.mine" (list $ $there)) }}
 {{- $_ := set $crd.metadata "labels" (include "naru.labels" $ | fromYaml) }}
-{{- /* Uninstalling is not to delete the pools. */}}
+{{- /* Keep the CRDs on uninstall, because deleting them would delete the pools. */}}
 {{- $_ := set $crd.metadata "annotations" (dict "helm.sh/resource-policy" "keep") }}
 ---
 {{ toYaml $crd }}

@@ -1,6 +1,6 @@
 {{- if not .Values.gossip.existingSecret }}
 {{- $there := lookup "v1" "Secret" .Release.Namespace "naru-gossip" }}
-{{- /* One that somebody made by hand is used as it is. */}}
+{{- /* An existing Secret that does not belong to this release is used unchanged. */}}
 {{- if include "naru.mine" (list . $there) }}
 apiVersion: v1
 kind: Secret

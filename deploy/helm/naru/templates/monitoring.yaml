@@ -13,7 +13,7 @@ spec:
     matchExpressions:
       - {key: app, operator: In, values: [naru-agent, naru-controller]}
   podMetricsEndpoints:
-    # The metrics say themselves of which pod, node and service they are.
+    # Keep the metrics' own pod, node and service labels instead of the target's.
     - {port: metrics, honorLabels: true}
 {{- end }}
 {{- if .prometheusRule }}

@@ -1,5 +1,5 @@
 'use strict';
-// Asks for this page again and again, and changes what differs. What is read, open, focused or typed stays.
+// Polls this page and patches the DOM in place, which preserves scroll position, open details, focus and input.
 const main = document.querySelector('main');
 const pause = document.getElementById('pause');
 const silence = document.getElementById('silence');
@@ -9,7 +9,7 @@ let turn = 0, timer, seen = Date.now();
 const key = node => node.dataset?.key;
 const alike = (a, b) => a?.nodeName === b.nodeName && key(a) === key(b);
 
-// The last values of each rate, as a line.
+// The last 60 values of each rate, drawn as a sparkline.
 const histories = new Map();
 function draw() {
   for (const svg of main.querySelectorAll('.history')) {

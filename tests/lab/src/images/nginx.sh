@@ -1,6 +1,6 @@
 #!/bin/sh
-# Serves for two more seconds after it was asked to end, as with a preStop hook: balancers hear of
-# the end a moment later.
+# Keeps serving for two seconds after the stop signal, like a pod with a preStop hook, because load
+# balancers learn of the termination a moment later.
 nginx -e stderr "$@" &
 trap 'sleep 2; kill -QUIT $!' TERM
 wait $!

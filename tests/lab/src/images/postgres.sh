@@ -1,5 +1,5 @@
 #!/bin/sh
-# Makes a database by the variables of the official image, and serves it.
+# Creates a database from the environment variables of the official image, and serves it.
 set -e
 PATH=$(echo /usr/lib/postgresql/*/bin):$PATH
 data=/var/lib/postgresql/data

@@ -1,5 +1,5 @@
 #!/bin/sh
-# wget that takes a bare IPv6 address, too, as busybox' own does.
+# A wget wrapper that also accepts an IPv6 address without brackets, as BusyBox's wget does.
 for word; do
     shift
     case $word in

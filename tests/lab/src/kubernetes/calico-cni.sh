@@ -31,7 +31,7 @@ END
 END
     ;;
 DEL)
-    # The pair is gone already if the pod's namespace is.
+    # The veth pair is already gone if the pod's network namespace has been deleted.
     ip link delete "$host_side" 2>/dev/null || true
     ipam
     ;;

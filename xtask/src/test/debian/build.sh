@@ -1,5 +1,6 @@
-# Builds a small kernel for arm64 with what none of Debian's has: pages of 64 KiB, and no BTF, like
-# that of Raspberry Pi OS. It runs where Debian's package of the sources is unpacked.
+# Builds a small arm64 kernel with a configuration that Debian does not ship: 64 KiB pages, and no
+# BTF, as in Raspberry Pi OS. Runs in the directory where Debian's kernel source package is
+# unpacked.
 tree=$PWD
 mkdir source boot
 tar -xf usr/src/linux-source-*.tar.xz -C source --strip-components=1 \

@@ -1,5 +1,6 @@
 #!/bin/busybox sh
-# The first program of an arm64 guest. The host's programs cannot run here, so the RAM disk has all.
+# The init process of an arm64 guest. The host's binaries cannot run here, so the initramfs contains
+# everything.
 /bin/busybox mkdir /applets /run /tmp
 /bin/busybox --install -s /applets
 export PATH=/bin:/applets NO_COLOR=1 NARU_KERNEL_GUEST=1
@@ -17,7 +18,7 @@ run() {
     "$@" || failed=1
 }
 
-# The agent as users get it, on a bridge: like the port of a Raspberry Pi it has no native XDP.
+# Run the agent as shipped, on a bridge, which lacks native XDP like the NIC of a Raspberry Pi.
 serve() (
     set -e
     /bin/ip -batch - <<END

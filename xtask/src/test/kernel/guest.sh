@@ -1,6 +1,5 @@
-# Goes on where the first program ends: readies what tests need of a machine, then runs
-# those that the job lists. All that is printed goes to the second serial line, so that
-# the kernel's own words never part a line of it.
+# Runs after init.sh: prepares the guest, then runs the tests that the job lists. All output goes to
+# the second serial port, so that kernel messages cannot split its lines.
 exec </dev/null >/dev/ttyS1 2>&1
 export HOME=/root PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 export NO_COLOR=1
@@ -15,7 +14,7 @@ run() {
 modules() {
     mkdir -p "/lib/modules/$(uname -r)"
     mount --bind "$1/$(uname -r)" "/lib/modules/$(uname -r)"
-    # Nobody else here loads the drivers of what is plugged in.
+    # The guest has no udev to load device drivers.
     modprobe virtio_net
 }
 
@@ -29,7 +28,7 @@ echo "guest: kernel $(uname -r)"
 . /run/job.sh
 echo "guest: done $failed"
 
-# Closing the line waits until all is out.
+# Closing the serial port blocks until its output is flushed.
 exec >/dev/null 2>&1
 echo o >/proc/sysrq-trigger
 sleep 60

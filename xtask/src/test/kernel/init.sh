@@ -1,6 +1,6 @@
 #!/bin/busybox sh
-# The guest's first program, out of the initial RAM disk: mounts the host's file system,
-# which nothing can be written to, below one in memory, and goes on there.
+# The guest's init process, run from the initramfs. Mounts the host's file system read-only below an
+# in-memory overlay, and continues there.
 b=/bin/busybox
 
 die() {

@@ -1,6 +1,6 @@
-# By which the test commands this machine: a line `MARK COMMAND` comes in by a serial port
-# of virtio's, and out goes what the command prints, and then `MARK STATUS`.
-# Its number depends on which devices there are.
+# The test's command channel to this machine. Reads lines `MARK COMMAND` from a virtio serial port,
+# and writes back the command's output followed by `MARK STATUS`. The port's number depends on the
+# other devices.
 set -- /dev/vport*p1
 exec 3<>"$1" || exit 1
 echo ready >&3

@@ -1,6 +1,6 @@
 #!/bin/busybox sh
-# The first program of a machine of the testbed, out of the initial RAM disk: mounts the
-# disk, puts into place what an installed machine would have, and starts systemd.
+# The init process of a testbed machine, run from the initramfs. Mounts the disk, adds the files
+# that an installed system would have, and starts systemd.
 b=/bin/busybox
 
 die() {
@@ -22,7 +22,7 @@ until [ -b /dev/vda ]; do
 done
 $b mount -t ext4 /dev/vda /root || die "cannot mount the disk"
 $b mkdir -p /root/usr/lib/modules /root/vagrant
-# The kernel's modules, and what Vagrant shares with its machines.
+# The kernel modules, and the folder that Vagrant would share with its machines.
 for share in modules:/root/usr/lib/modules shared:/root/vagrant; do
     $b mount -t 9p -o trans=virtio,version=9p2000.L,msize=512000,ro \
         "${share%%:*}" "${share#*:}" || die "cannot mount ${share%%:*}"
