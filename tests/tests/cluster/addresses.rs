@@ -1,12 +1,12 @@
 //! Tests address allocation when a pool is edited, when another host on the LAN uses a pool
-//! address, and when no node is eligible to announce.
+//! address, and when no node is eligible to announce or a self-test fails.
 
 use std::{thread::sleep, time::Duration};
 
 use naru_lab::{KubeCluster, KubeOptions};
 
 use crate::harness::{
-    default_options, external_ip, kill_leader, kubectl, wait_for_external_ip, wait_until,
+    NODES, default_options, external_ip, kill_leader, kubectl, wait_for_external_ip, wait_until,
 };
 
 /// Creates or updates an IPAddressPool, then waits so that the next change gets a later timestamp.
@@ -81,4 +81,14 @@ fn allocation_survives_an_invalid_pool_edit_and_skips_addresses_of_other_hosts()
     wait_for_event(&kube, "web", "announceFailed", "--ignore-exclude-lb");
     kubectl(&kube, &format!("label node --all {label}-"));
     wait_until("the Service is reachable again", is_served);
+
+    // Path probes use source ports below 10.
+    let firewall = "add table ip broken
+        add chain ip broken forward { type filter hook forward priority -10; }
+        add rule ip broken forward tcp dport 80 tcp sport 1-9 drop";
+    for node in NODES {
+        let netns = kube.lab().netns(node);
+        netns.run_with_stdin("nft", &["-f", "-"], firewall).unwrap();
+    }
+    wait_for_event(&kube, "web", "selfTestFailed", "drops their packets");
 }

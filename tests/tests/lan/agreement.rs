@@ -149,7 +149,7 @@ impl GossipCluster {
     }
 }
 
-fn write_gossip_key(key: &Path, text: &str) {
+pub fn write_gossip_key(key: &Path, text: &str) {
     fs::write(key, text).unwrap();
     fs::set_permissions(key, fs::Permissions::from_mode(0o600)).unwrap();
 }

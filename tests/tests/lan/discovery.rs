@@ -1,9 +1,11 @@
 //! The agent discovers its interfaces, tracks their changes, and announces VIPs only on those that
 //! can have clients.
 
-use std::{collections::BTreeMap, fs, net::Ipv4Addr, os::unix::fs::MetadataExt};
+use std::{collections::BTreeMap, fs, net::Ipv4Addr, os::unix::fs::MetadataExt, time::Duration};
 
-use naru_lab::{Lab, Manifests, NetNs, ServiceSpec, TUNNEL, Topology, UPLINK};
+use naru_lab::{
+    AgentOptions, IpFamilies, Lab, Manifests, NetNs, PodKind, ServiceSpec, TUNNEL, Topology, UPLINK,
+};
 use serde_json::json;
 
 use crate::{
@@ -349,7 +351,46 @@ fn a_vip_bound_to_kube_ipvs0_is_announced_and_not_treated_as_a_node_address() {
 
     let lax = [("ipv4/conf/all/arp_ignore", "0")];
     scene.node().set_sysctls(&lax).unwrap();
-    wait_until("the status asks for strictARP", || {
-        scene.cli_text("status").contains("strictARP")
+    let command = scene.extract_remedy("strictARP", "or set ");
+    scene.node().run_shell(&command.join(" ")).unwrap();
+    scene.wait_until_no_warnings();
+}
+
+#[test]
+fn discovery_attaches_the_nics_of_an_ipv6_default_route_and_an_ipv6_backend() {
+    let mut topology = Topology::three_nodes_no_pods();
+    topology.add_pods("web", PodKind::EchoDualStack, 3000, 2);
+    let lab = Lab::build(topology.with_ip_families(IpFamilies::DualStack)).unwrap();
+    let remote_pod = &lab.topology().pods[1];
+    let backend = IpFamilies::Ipv6.primary_address(remote_pod.address);
+    let router = IpFamilies::Ipv6.primary_address(CLIENT_ADDRESS);
+    add_second_nic(&lab, &remote_pod.node);
+    lab.netns(&remote_pod.node)
+        .run_ip_batch("address add fd16::2/64 dev eth1 nodad")
+        .unwrap();
+    lab.netns(NODE)
+        .run_ip_batch(&format!(
+            "address add fd16::1/64 dev eth1 nodad\n\
+             route add {backend} via fd16::2\n\
+             route add default via {router}"
+        ))
+        .unwrap();
+    // The VIP is in none of the node's subnets, and there is no IPv4 default route.
+    let route = format!("route add fd30::1 dev {UPLINK}");
+    lab.netns("client").run_ip_batch(&route).unwrap();
+    let options = AgentOptions::new(scene::naru_binary())
+        .with_interface_discovery()
+        .args([
+            "--vip",
+            "[fd30::1]:80",
+            "--backend",
+            &format!("[{backend}]:3000"),
+        ]);
+    let _agent = lab.start_agent(NODE, options).unwrap();
+
+    wait_until("the remote pod responds through the VIP", || {
+        let client = lab.client().with_timeout(Duration::from_millis(500));
+        let response = client.get("http://[fd30::1]/");
+        response.is_ok_and(|response| response.pod == remote_pod.name)
     });
 }

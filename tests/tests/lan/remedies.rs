@@ -1,20 +1,21 @@
 //! Each remedy that `naru status` prints works when it is followed literally.
 
-use std::net::Ipv4Addr;
+use std::{collections::BTreeSet, net::Ipv4Addr};
 
 use naru_lab::{ServiceSpec, TUNNEL, Topology, UPLINK};
 use serde_json::json;
 
 use crate::{
+    agreement::write_gossip_key,
     discovery::{add_default_route, add_second_nic},
     probe,
-    scene::{self, NODE, Scene, VIP, json_rows, wait_until, wait_with_timeout},
+    scene::{self, NODE, NODE_ADDRESS, Scene, VIP, json_rows, wait_until, wait_with_timeout},
 };
 
 impl Scene {
     /// Waits for a warning that contains `subject`, and extracts its suggested remedy: the words
     /// after `verb` up to the end of the clause.
-    fn extract_remedy(&self, subject: &str, verb: &str) -> Vec<String> {
+    pub fn extract_remedy(&self, subject: &str, verb: &str) -> Vec<String> {
         let mut found = None;
         wait_with_timeout(
             scene::START_TIMEOUT,
@@ -43,7 +44,7 @@ impl Scene {
         self.agent.restart_with(options).unwrap();
     }
 
-    fn wait_until_no_warnings(&self) {
+    pub fn wait_until_no_warnings(&self) {
         wait_until("no warning is left", || {
             self.status()["warnings"] == json!([])
         });
@@ -161,4 +162,42 @@ fn following_the_suggested_remedies_makes_a_silent_node_announce_its_vip() {
     let client = scene.lab.netns("client");
     probe::connect(client, 0, probe::socket_addr(service.address, 80)).unwrap();
     scene.wait_until_no_warnings();
+}
+
+#[test]
+fn following_the_suggested_gossip_remedies_switches_remote_backends_from_nat_to_dsr() {
+    let (lab, manifests) = scene::build_lab(scene::topology_with_pods(2));
+    for service in scene::services() {
+        let service = service.with_annotation("naru.dev/mode", "dsr");
+        manifests.write_service(&service).unwrap();
+    }
+    let key = lab.dir().join("gossip.key");
+    write_gossip_key(&key, "no secret, but long enough\n");
+    let mut scene = Scene::start_with_discovery(lab, manifests, &[]);
+    // The manifests have no Node objects, so each remedy needs both of its options.
+    let gossip_args = |scene: &Scene, subject: &str, other_node: Ipv4Addr| {
+        let key_option = scene.extract_remedy(subject, "with the same ").remove(0);
+        let join_option = scene.extract_remedy(subject, ", and ").remove(0);
+        [
+            key_option,
+            key.display().to_string(),
+            join_option,
+            other_node.to_string(),
+        ]
+    };
+
+    let peer_address = scene.lab.topology().machine_address("nuc02").unwrap();
+    let args = gossip_args(&scene, "this agent does not gossip", peer_address);
+    scene.restart_with_discovery(&args);
+    let args = gossip_args(&scene, "nuc02 does not take part in gossip", NODE_ADDRESS);
+    let options = scene::agent_options(&scene.manifests).with_interface_discovery();
+    let _peer = scene.lab.start_agent("nuc02", options.args(args)).unwrap();
+
+    scene.wait_until_no_warnings();
+    let backends = scene.cli_json("backends");
+    let modes: BTreeSet<_> = json_rows(&backends)
+        .iter()
+        .map(|row| row["mode"].as_str())
+        .collect();
+    assert_eq!(modes, [Some("dsr"), Some("local")].into());
 }
