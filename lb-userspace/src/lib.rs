@@ -1,7 +1,7 @@
 //! Naru's userspace: the agent, the controller and the command line.
 //!
 //! Data flows in one direction, as drawn in ARCHITECTURE.md: sources → desired state → compile →
-//! map image → apply → kernel. Only [`datapath`] accesses BPF and may use `unsafe`.
+//! map image → apply → kernel. Only [`lb_node::datapath`] accesses BPF.
 #![deny(unsafe_code)]
 
 pub mod agent;

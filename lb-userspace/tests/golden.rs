@@ -72,7 +72,7 @@ fn compile_and_dump(dir: &Path) -> String {
             }
             match compile(&assigned.desired, &nuc01_facts(), &LiveMapState::default()) {
                 Ok(image) => {
-                    write!(text, "{}", Dump(&image)).expect("writing to a String cannot fail")
+                    write!(text, "{}", Dump(&image)).expect("writing to a String cannot fail");
                 }
                 Err(error) => writeln!(text, "does not fit: {error}")
                     .expect("writing to a String cannot fail"),

@@ -27,7 +27,7 @@ use aya_ebpf::{
 
 use crate::{
     layout::{CaptureConfig, CapturedFrame, GeneratorConfig},
-    packet::View,
+    packet::PacketView,
 };
 
 /// The EtherType of IPv4, in network byte order.
@@ -75,7 +75,7 @@ static LAST: Array<CapturedFrame, 1> = Array::new();
 #[xdp(frags)]
 fn bench_generate(ctx: XdpContext) -> u32 {
     // SAFETY: the pointers come from this program's context, and no helper moves the packet.
-    let view = unsafe { View::new(ctx.data(), ctx.data_end()) };
+    let view = unsafe { PacketView::new(ctx.data(), ctx.data_end()) };
     if generate_frame(view).is_some() {
         // SAFETY: no live value needs to be dropped if the tail call does not return.
         unsafe { CANDIDATE.tail_call(&ctx, 0) };
@@ -87,7 +87,7 @@ fn bench_generate(ctx: XdpContext) -> u32 {
 #[classifier]
 fn bench_generate_tc(ctx: TcContext) -> i32 {
     // SAFETY: the pointers come from this program's context, and no helper moves the packet.
-    let view = unsafe { View::new(ctx.data(), ctx.data_end()) };
+    let view = unsafe { PacketView::new(ctx.data(), ctx.data_end()) };
     if generate_frame(view).is_some() {
         // SAFETY: no live value needs to be dropped if the tail call does not return.
         unsafe { CLASSIFIER.tail_call(&ctx, 0) };
@@ -118,12 +118,12 @@ fn bench_pass_tc(_: TcContext) -> i32 {
 #[xdp(frags)]
 fn bench_next(ctx: XdpContext) -> u32 {
     // SAFETY: the pointers come from this program's context, and no helper moves the packet.
-    let view = unsafe { View::new(ctx.data(), ctx.data_end()) };
+    let view = unsafe { PacketView::new(ctx.data(), ctx.data_end()) };
     count_and_recycle_frame(&ctx, view).unwrap_or(xdp_action::XDP_DROP)
 }
 
 #[inline(always)]
-fn count_and_recycle_frame(ctx: &XdpContext, view: View<'_>) -> Option<u32> {
+fn count_and_recycle_frame(ctx: &XdpContext, view: PacketView<'_>) -> Option<u32> {
     let (protocol_offset, offsets) = match view.load::<u16>(12)? {
         IPV4 => (23, [26, 30, 34]),
         IPV6 => (20, [34, 50, 54]),
@@ -165,7 +165,7 @@ fn count_and_recycle_frame(ctx: &XdpContext, view: View<'_>) -> Option<u32> {
 /// Records the frame's addresses and client port if `WATCH` asks for it. The offsets are those of
 /// the last four bytes of the source and destination addresses, and of the TCP header.
 #[inline(always)]
-fn capture_frame(view: View<'_>, [source, destination, tcp]: [usize; 3]) -> Option<()> {
+fn capture_frame(view: PacketView<'_>, [source, destination, tcp]: [usize; 3]) -> Option<()> {
     let watch = WATCH.get_ptr_mut(0)?;
     // SAFETY: the benchmark runs on one CPU, and userspace writes the value only between runs.
     let watch = unsafe { &mut *watch };
@@ -187,7 +187,7 @@ fn capture_frame(view: View<'_>, [source, destination, tcp]: [usize; 3]) -> Opti
 }
 
 #[inline(always)]
-fn generate_frame(view: View<'_>) -> Option<()> {
+fn generate_frame(view: PacketView<'_>) -> Option<()> {
     let plan = PLAN.get_ptr_mut(0)?;
     // SAFETY: the benchmark runs on one CPU, and userspace writes the plan only between runs.
     let plan = unsafe { &mut *plan };

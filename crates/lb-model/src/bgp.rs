@@ -132,7 +132,7 @@ impl DesiredState {
             },
             |_, service| {
                 (service.remote_mode, service.algorithm, service.maglev_slots) =
-                    ecmp_settings(service)
+                    ecmp_settings(service);
             },
         );
     }

@@ -449,7 +449,7 @@ impl<'a> AllocationRun<'a> {
                     static_frontends.any(|frontend| allocated.contains(frontend))
                 },
                 |name, service| {
-                    displaced.extend(remove_displaced_frontends(name, service, &allocated))
+                    displaced.extend(remove_displaced_frontends(name, service, &allocated));
                 },
             );
             desired

@@ -112,7 +112,7 @@ fn members_discover_each_other_exchange_state_and_detect_failures() {
         node.wait_for_members(&["a", "b", "c"]);
     }
     a.publish_election_state(|state| {
-        state.claimed_vips = ["192.168.56.11".parse().unwrap()].into()
+        state.claimed_vips = ["192.168.56.11".parse().unwrap()].into();
     });
     let has_claim =
         |view: &MembershipView| view.members["a"].state.election.claimed_vips.len() == 1;

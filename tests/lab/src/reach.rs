@@ -61,7 +61,7 @@ impl Reachability {
         reach.record_error("UDP", udp);
         match large.filter(|_| reach.errors.is_empty()) {
             Some(LargeTraffic::Tcp) => {
-                reach.record_error("1 MiB over TCP", check_bulk_echo(address, timeout))
+                reach.record_error("1 MiB over TCP", check_bulk_echo(address, timeout));
             }
             Some(LargeTraffic::Udp) => {
                 for size in LARGE_DATAGRAMS {

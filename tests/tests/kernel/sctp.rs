@@ -36,7 +36,7 @@ pub(crate) fn sctp_through_nic_keeps_checksum() -> Result<(), Failed> {
     let before = checksum_error_counts(network);
     // Control: prove that the backends verify checksums, by sending each a packet with a wrong one.
     run_in_netns(&network.client_netns, || {
-        (0..2).for_each(send_init_with_bad_checksum)
+        (0..2).for_each(send_init_with_bad_checksum);
     });
     let deadline = std::time::Instant::now() + requests::REQUEST_TIMEOUT;
     let expected = before.map(|count| count + 1);

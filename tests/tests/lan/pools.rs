@@ -15,8 +15,8 @@ use crate::scene::{
     wait_until,
 };
 
-/// The pool of [`CONFIG_MAP`] as custom resources, plus a pool that allocates only on request
-/// (`autoAssign: false`).
+/// The pool of [`METALLB_CONFIG_MAP`] as custom resources, plus a pool that allocates only on
+/// request (`autoAssign: false`).
 const RESOURCES: &str = "\
 apiVersion: metallb.io/v1beta1
 kind: IPAddressPool

@@ -366,7 +366,7 @@ pub(crate) fn run_scenario(
             Ok(()) => return Ok(()),
             Err(ScenarioError::Mismatch(difference)) => return Err(difference),
             Err(ScenarioError::ClockTicked) => {
-                assert!(Instant::now() < deadline, "the machine is too slow")
+                assert!(Instant::now() < deadline, "the machine is too slow");
             }
         }
     }

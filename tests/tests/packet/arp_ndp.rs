@@ -153,21 +153,21 @@ pub(crate) fn register_tests() {
             let cases: [(&str, Mutation); 8] = [
                 ("a reply", |request| request.operation = 2),
                 ("another address", |request| {
-                    request.target_ip = [192, 168, 56, 12]
+                    request.target_ip = [192, 168, 56, 12];
                 }),
                 ("a gratuitous ARP", |request| request.sender_ip = VIP),
                 ("to another host's MAC", |request| {
-                    request.dst_mac = OTHER_MAC
+                    request.dst_mac = OTHER_MAC;
                 }),
                 ("to a multicast MAC", |request| {
-                    request.dst_mac = [1, 0, 0x5e, 0, 0, 1]
+                    request.dst_mac = [1, 0, 0x5e, 0, 0, 1];
                 }),
                 ("broadcast sender MAC", |request| {
-                    request.sender_mac = BROADCAST_MAC
+                    request.sender_mac = BROADCAST_MAC;
                 }),
                 ("zero sender MAC", |request| request.sender_mac = [0; 6]),
                 ("this interface's MAC as sender", |request| {
-                    request.sender_mac = NODE_MAC
+                    request.sender_mac = NODE_MAC;
                 }),
             ];
             for (description, mutate) in cases {
@@ -267,19 +267,19 @@ pub(crate) fn register_tests() {
                 request.options = source_mac_option(CLIENT_MAC).repeat(5);
             }),
             ("half an option", |request| {
-                request.options.extend([14, 1, 0, 0])
+                request.options.extend([14, 1, 0, 0]);
             }),
             ("broadcast source MAC", |request| {
-                request.options = source_mac_option(BROADCAST_MAC)
+                request.options = source_mac_option(BROADCAST_MAC);
             }),
             ("zero source MAC", |request| {
-                request.options = source_mac_option([0; 6])
+                request.options = source_mac_option([0; 6]);
             }),
             ("this interface's MAC as source", |request| {
-                request.options = source_mac_option(NODE_MAC)
+                request.options = source_mac_option(NODE_MAC);
             }),
             ("from a multicast address", |request| {
-                request.src = "ff02::1"
+                request.src = "ff02::1";
             }),
             ("from the VIP itself", |request| request.src = VIP6),
             ("for another address", |request| request.target = CLIENT6),
@@ -288,7 +288,7 @@ pub(crate) fn register_tests() {
                 request.dst_mac[5] = 0x12;
             }),
             ("multicast target", |request| {
-                request.target = SOLICITED_NODE_IP
+                request.target = SOLICITED_NODE_IP;
             }),
             ("for an IPv4 address", |request| {
                 request.target = "::ffff:192.168.56.11";
@@ -296,10 +296,10 @@ pub(crate) fn register_tests() {
                 request.dst_mac = NODE_MAC;
             }),
             ("to another host's MAC", |request| {
-                request.dst_mac = OTHER_MAC
+                request.dst_mac = OTHER_MAC;
             }),
             ("to the broadcast MAC", |request| {
-                request.dst_mac = BROADCAST_MAC
+                request.dst_mac = BROADCAST_MAC;
             }),
         ];
         for (description, mutate) in cases {

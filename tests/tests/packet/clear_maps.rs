@@ -87,7 +87,7 @@ pub(crate) fn clear_map(map: &MapInfo) {
             || ["AYA_LOGS", "BYPASS_REQUESTS", "SECRET"].contains(&name) => {}
         MapType::Hash | MapType::LruHash | MapType::LpmTrie => clear_hash_map(fd, map.key_size()),
         MapType::Array if map.value_size() as usize > MMAP_CHUNK_BYTES => {
-            clear_mmapped_array(fd, map.value_size())
+            clear_mmapped_array(fd, map.value_size());
         }
         MapType::Array => clear_array(fd, map.value_size(), map.max_entries()),
         MapType::PerCpuArray => {

@@ -162,7 +162,7 @@ pub(crate) fn register_tests() {
                 node.assert_backend(&family.tcp_to_vip(3, ACK), b);
                 assert_eq!(node.flow_and_reply_counts().0, 4);
                 (0..3).for_each(|n| {
-                    assert_replies_from_frontend(&mut node, a, &family.client_addr(n), family.vip)
+                    assert_replies_from_frontend(&mut node, a, &family.client_addr(n), family.vip);
                 });
             }
         },

@@ -193,7 +193,7 @@ impl BackendIdentity {
         }
     }
 
-    fn to_backend(&self, id: BackendId) -> Backend {
+    fn to_backend(self, id: BackendId) -> Backend {
         let Frontend { addr, port, .. } = self.endpoint_key();
         let with_mode = |mode| Backend::new(id, addr, port, self.protocol, mode);
         let mut backend = match self.path {

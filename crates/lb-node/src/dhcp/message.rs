@@ -50,7 +50,7 @@ pub(super) struct Reply {
 }
 
 impl Request<'_> {
-    pub(super) fn to_bytes(&self) -> Vec<u8> {
+    pub(super) fn to_bytes(self) -> Vec<u8> {
         let expects_reply = matches!(self.message_type, DISCOVER | REQUEST);
         // op = BOOTREQUEST, htype = Ethernet, hlen = 6, hops = 0.
         let mut bytes = vec![1, 1, 6, 0];

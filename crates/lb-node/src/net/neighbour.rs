@@ -53,10 +53,10 @@ pub(super) fn parse_entry(message: &NeighbourMessage) -> Option<NeighbourEntry> 
                 managed = flags.contains(NeighbourExtFlags::Managed);
             }
             NeighbourAttribute::Destination(NeighbourAddress::Inet(addr)) => {
-                ip = Some((*addr).into())
+                ip = Some((*addr).into());
             }
             NeighbourAttribute::Destination(NeighbourAddress::Inet6(addr)) => {
-                ip = Some((*addr).into())
+                ip = Some((*addr).into());
             }
             NeighbourAttribute::LinkLayerAddress(bytes) => link = bytes.as_slice().try_into().ok(),
             _ => {}

@@ -353,7 +353,7 @@ impl From<LinkMessage> for Link {
                     link.static_vxlan = infos.iter().any(is_static_vxlan);
                 }
                 LinkAttribute::Xdp(attributes) => {
-                    link.has_xdp_program = attributes.iter().any(is_xdp_hook_occupied)
+                    link.has_xdp_program = attributes.iter().any(is_xdp_hook_occupied);
                 }
                 LinkAttribute::CarrierChanges(count) => link.carrier_changes = count,
                 LinkAttribute::Address(bytes) if ethernet => {

@@ -142,7 +142,7 @@ impl Rule {
             let data = Attributes(expression.get(NFTA_EXPR_DATA).unwrap_or_default());
             match name.as_str() {
                 "counter" => {
-                    rule.packets = data.get(NFTA_COUNTER_PACKETS).and_then(parse_be_number)
+                    rule.packets = data.get(NFTA_COUNTER_PACKETS).and_then(parse_be_number);
                 }
                 "immediate" => rule.drops_packets |= is_drop_verdict(data),
                 "reject" => rule.drops_packets = true,

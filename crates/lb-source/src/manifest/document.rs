@@ -122,14 +122,14 @@ impl UntypedObject<'_> {
             ("v1", "Node") => objects.nodes.extend(self.deserialize(reporter)),
             ("v1", "Namespace") => objects.namespaces.extend(self.deserialize(reporter)),
             ("v1", "ConfigMap") if self.is_legacy_config_map() => {
-                self.parse_legacy_config_map(&name, objects, diagnostics)
+                self.parse_legacy_config_map(&name, objects, diagnostics);
             }
             ("v1", "Secret") if self.json["type"] == password_secret::SECRET_TYPE => {
                 let credential = self.deserialize_with(reporter, |secret: Secret| secret.into());
                 objects.credentials.extend(credential);
             }
             ("metallb.io/v1beta1", "IPAddressPool") => {
-                objects.pools.extend(self.deserialize(reporter))
+                objects.pools.extend(self.deserialize(reporter));
             }
             ("metallb.io/v1beta1", "L2Advertisement") => {
                 objects.l2_advertisements.extend(self.deserialize(reporter));
@@ -338,7 +338,7 @@ fn warn_unknown_fields(
                 let path = FieldPath::Field(&path, key);
                 match round_tripped.get(key) {
                     Some(round_tripped) => {
-                        warn_unknown_fields(value, round_tripped, path, reporter)
+                        warn_unknown_fields(value, round_tripped, path, reporter);
                     }
                     None if value.is_null() => {}
                     None => reporter.warn(format!(

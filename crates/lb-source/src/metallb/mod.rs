@@ -1,5 +1,5 @@
 //! Translates MetalLB's custom resources into the pools, advertisements and BGP peers of the
-//! [`desired`](lb_node::desired) state.
+//! [desired state](lb_model).
 //!
 //! [`types`] and [`bgp`] define the `metallb.io` resources. [`legacy`] handles the ConfigMap that
 //! they replaced, and [`convert`] converts that ConfigMap into custom resources.

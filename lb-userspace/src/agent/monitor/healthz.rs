@@ -72,7 +72,7 @@ impl HealthzServer {
             None => self.kube_proxy_port_servers = None,
             Some(_) if self.kube_proxy_port_servers.is_some() => {}
             Some(handle) => {
-                self.kube_proxy_port_servers = Some(self.start_servers(&handle.healthz_addresses))
+                self.kube_proxy_port_servers = Some(self.start_servers(&handle.healthz_addresses));
             }
         }
     }

@@ -342,7 +342,7 @@ impl ConflictDetector {
                 self.record_probe_replies(probed_vips, &replies, gossip, source_state);
             }
             ConflictEvent::HostsStoppedAnswering(departures) => {
-                self.record_hosts_that_stopped_answering(departures, links)
+                self.record_hosts_that_stopped_answering(departures, links);
             }
         }
     }

@@ -100,7 +100,7 @@ impl ControlPacket {
             .then_some(packet)
     }
 
-    pub(super) fn to_bytes(&self) -> [u8; PACKET_LEN] {
+    pub(super) fn to_bytes(self) -> [u8; PACKET_LEN] {
         let flags = u8::from(self.poll) << 5 | u8::from(self.is_final) << 4;
         let micros = |interval: Duration| u32::try_from(interval.as_micros()).unwrap_or(u32::MAX);
         let first = [

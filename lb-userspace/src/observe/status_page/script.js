@@ -4,25 +4,25 @@ const main = document.querySelector('main');
 const pause = document.getElementById('pause');
 const silence = document.getElementById('silence');
 const INTERVAL = 3000;
-let turn = 0, timer, seen = Date.now();
+let requestId = 0, timer, lastUpdate = Date.now();
 
 const key = node => node.dataset?.key;
-const alike = (a, b) => a?.nodeName === b.nodeName && key(a) === key(b);
+const isSameNode = (a, b) => a?.nodeName === b.nodeName && key(a) === key(b);
 
 // The last 60 values of each rate, drawn as a sparkline.
 const histories = new Map();
-function draw() {
+function drawSparklines() {
   for (const svg of main.querySelectorAll('.history')) {
     const name = svg.closest('div').firstChild.textContent;
     const values = [...histories.get(name) ?? [], +(svg.dataset.value ?? 0)].slice(-60);
     histories.set(name, values);
-    const most = Math.max(...values, 1);
-    const points = values.map((it, index) => `${60 - values.length + index},${19 - 18 * it / most}`);
+    const maximum = Math.max(...values, 1);
+    const points = values.map((value, index) => `${60 - values.length + index},${19 - 18 * value / maximum}`);
     svg.firstChild.setAttribute('points', points.join(' '));
   }
 }
 
-function renew(old, fresh) {
+function patchNode(old, fresh) {
   if (old.nodeType !== Node.ELEMENT_NODE) {
     if (old.data !== fresh.data) old.data = fresh.data;
     return;
@@ -33,67 +33,67 @@ function renew(old, fresh) {
     if (old.getAttribute(name) !== value) old.setAttribute(name, value);
   let next = old.firstChild;
   for (const child of [...fresh.childNodes]) {
-    const known = alike(next, child) ? next
-      : key(child) && [...old.children].find(it => alike(it, child));
-    if (!known) {
+    const existing = isSameNode(next, child) ? next
+      : key(child) && [...old.children].find(sibling => isSameNode(sibling, child));
+    if (!existing) {
       old.insertBefore(document.adoptNode(child), next);
       continue;
     }
-    if (known !== next) old.insertBefore(known, next);
-    renew(known, child);
-    next = known.nextSibling;
+    if (existing !== next) old.insertBefore(existing, next);
+    patchNode(existing, child);
+    next = existing.nextSibling;
   }
   while (next) {
-    const gone = next;
+    const removed = next;
     next = next.nextSibling;
-    gone.remove();
+    removed.remove();
   }
 }
 
-async function look() {
+async function refreshPage() {
   clearTimeout(timer);
-  const mine = ++turn;
+  const ownRequestId = ++requestId;
   try {
-    const answer = await fetch(location.href, { cache: 'no-store', signal: AbortSignal.timeout(10000) });
-    const text = await answer.text();
-    if (mine !== turn) return;
-    if (!answer.ok) throw new Error(text);
+    const response = await fetch(location.href, { cache: 'no-store', signal: AbortSignal.timeout(10000) });
+    const text = await response.text();
+    if (ownRequestId !== requestId) return;
+    if (!response.ok) throw new Error(text);
     const page = new DOMParser().parseFromString(text, 'text/html');
     document.title = page.title;
-    renew(main, page.querySelector('main'));
-    draw();
-    seen = Date.now();
+    patchNode(main, page.querySelector('main'));
+    drawSparklines();
+    lastUpdate = Date.now();
     silence.hidden = true;
   } catch (error) {
-    if (mine !== turn) return;
-    const age = Math.round((Date.now() - seen) / 1000);
+    if (ownRequestId !== requestId) return;
+    const age = Math.round((Date.now() - lastUpdate) / 1000);
     silence.textContent = `No answer from the agent for ${age} s, so this page is old. On its node, naru status says why. (${error.message.trim()})`;
     silence.hidden = false;
   }
-  plan();
+  scheduleRefresh();
 }
 
-function plan() {
+function scheduleRefresh() {
   clearTimeout(timer);
-  if (!document.hidden && pause.ariaPressed !== 'true') timer = setTimeout(look, INTERVAL);
+  if (!document.hidden && pause.ariaPressed !== 'true') timer = setTimeout(refreshPage, INTERVAL);
 }
 
 pause.hidden = false;
 pause.ariaPressed = 'false';
 pause.onclick = () => {
   pause.ariaPressed = String(pause.ariaPressed !== 'true');
-  if (pause.ariaPressed === 'true') turn++;
-  plan();
+  if (pause.ariaPressed === 'true') requestId++;
+  scheduleRefresh();
 };
-document.onvisibilitychange = () => document.hidden || pause.ariaPressed === 'true' ? plan() : look();
-draw();
+document.onvisibilitychange = () => document.hidden || pause.ariaPressed === 'true' ? scheduleRefresh() : refreshPage();
+drawSparklines();
 document.addEventListener('input', event => {
   if (event.target.id !== 'q') return;
-  const wanted = new URL(location);
-  wanted.searchParams.set('q', event.target.value);
-  wanted.searchParams.delete('page');
-  history.replaceState(null, '', wanted);
+  const url = new URL(location);
+  url.searchParams.set('q', event.target.value);
+  url.searchParams.delete('page');
+  history.replaceState(null, '', url);
   clearTimeout(timer);
-  timer = setTimeout(look, 200);
+  timer = setTimeout(refreshPage, 200);
 });
-plan();
+scheduleRefresh();

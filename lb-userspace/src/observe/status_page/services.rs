@@ -207,7 +207,9 @@ pub(super) fn render_section(dashboard: &Dashboard, query: &ServiceQuery) -> Mar
     match query.busiest_first {
         true => rows.sort_by(|(_, a), (_, b)| b.total_bit_rate().total_cmp(&a.total_bit_rate())),
         false => {
-            rows.sort_by_key(|(_, row)| Reverse((row.has_problem, row.failing_backend_count() > 0)))
+            rows.sort_by_key(|(_, row)| {
+                Reverse((row.has_problem, row.failing_backend_count() > 0))
+            });
         }
     }
     let max_bit_rate = rows

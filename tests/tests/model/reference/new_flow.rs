@@ -253,7 +253,7 @@ impl ModelState {
         // flow is new.
         if needs_entry || is_syn {
             self.update_stats(frontend.service_index, flow.backend_id, |stats| {
-                stats.flows += 1
+                stats.flows += 1;
             });
         }
     }
