@@ -9,7 +9,7 @@ use crate::{
     agreement::write_gossip_key,
     discovery::{add_default_route, add_second_nic},
     probe,
-    scene::{self, NODE, NODE_ADDRESS, Scene, VIP, json_rows, wait_until, wait_with_timeout},
+    scene::{self, NODE, Scene, VIP, json_rows, wait_until, wait_with_timeout},
 };
 
 impl Scene {
@@ -174,22 +174,16 @@ fn following_the_suggested_gossip_remedies_switches_remote_backends_from_nat_to_
     let key = lab.dir().join("gossip.key");
     write_gossip_key(&key, "no secret, but long enough\n");
     let mut scene = Scene::start_with_discovery(lab, manifests, &[]);
-    // The manifests have no Node objects, so each remedy needs both of its options.
-    let gossip_args = |scene: &Scene, subject: &str, other_node: Ipv4Addr| {
-        let key_option = scene.extract_remedy(subject, "with the same ").remove(0);
-        let join_option = scene.extract_remedy(subject, ", and ").remove(0);
-        [
-            key_option,
-            key.display().to_string(),
-            join_option,
-            other_node.to_string(),
-        ]
+    let gossip_args = |scene: &Scene, subject: &str| {
+        let mut args = scene.extract_remedy(subject, "with the same ");
+        args.push(key.display().to_string());
+        args
     };
 
-    let peer_address = scene.lab.topology().machine_address("nuc02").unwrap();
-    let args = gossip_args(&scene, "this agent does not gossip", peer_address);
+    let args = gossip_args(&scene, "give each a Node object with an InternalIP");
+    scene.manifests.write_nodes(scene.lab.topology()).unwrap();
     scene.restart_with_discovery(&args);
-    let args = gossip_args(&scene, "nuc02 does not take part in gossip", NODE_ADDRESS);
+    let args = gossip_args(&scene, "nuc02 does not take part in gossip");
     let options = scene::agent_options(&scene.manifests).with_interface_discovery();
     let _peer = scene.lab.start_agent("nuc02", options.args(args)).unwrap();
 

@@ -312,12 +312,12 @@ fn check_dsr_fallback_to_nat(
                 Some(node) if options.gossip.is_none() => format!(
                     "this agent does not gossip, so endpoints on node {node} of services in mode dsr \
                      are reached by nat; run naru on both nodes with the same --gossip-key, and \
-                     --join the other node if no Node object has its address"
+                     give each a Node object with an InternalIP"
                 ),
                 Some(node) if runs_naru(node) == Some(false) => format!(
                     "node {node} does not take part in gossip, so its endpoints of services in \
                      mode dsr are reached by nat; run naru there with the same --gossip-key, and \
-                     --join this node if no Node object has its address"
+                     give both nodes a Node object with an InternalIP"
                 ),
                 Some(node) => format!(
                     "node {node} has no address that DSR can forward packets to, so its endpoints \
