@@ -120,9 +120,18 @@ impl SourceFile {
             .collect()
     }
 
-    /// Returns the text before the first `#[cfg(test)]`. Tests come last in a file by convention.
+    /// Returns the text before the first test-only item with a body. Tests come last in a file by
+    /// convention, but a test-only `mod name;` or `use` may stand at the top.
     fn non_test_text(&self) -> &str {
-        let end = self.text.find("#[cfg(test)]").unwrap_or(self.text.len());
+        let starts_tests = |offset: &usize| {
+            let item = self.text[*offset..].lines().nth(1);
+            !item.is_some_and(|line| line.ends_with(';'))
+        };
+        let mut attributes = self
+            .text
+            .match_indices("#[cfg(test)]")
+            .map(|(offset, _)| offset);
+        let end = attributes.find(starts_tests).unwrap_or(self.text.len());
         &self.text[..end]
     }
 
@@ -181,6 +190,7 @@ mod tests {
         let harmless =
             "#![forbid(unsafe_code)]\n// unsafe aya::\nlet s = \"aya \\\" unsafe\"; //!\n";
         let pointer = "let header = ctx.data() as *const Header;";
+        let unwraps_after_test_module = format!("#[cfg(test)]\nmod tests;\n{unwraps}");
         let no_cast = "View::new(ctx.data(), ctx.data_end())";
         let unwraps = "fn f() { g().unwrap() }\n";
         let tests_unwrap = format!("#[cfg(test)]\n{unwraps}");
@@ -191,6 +201,7 @@ mod tests {
             ("lb-userspace/src/main.rs", harmless, &[]),
             ("lb-ebpf/src/packet/parse.rs", pointer, &[2]),
             ("lb-ebpf/src/packet/view.rs", pointer, &[]),
+            ("tests/lab/src/net.rs", &unwraps_after_test_module, &[3]),
             ("lb-ebpf/src/packet/xdp.rs", no_cast, &[]),
             ("tests/lab/src/net.rs", unwraps, &[3]),
             ("tests/lab/src/net.rs", &tests_unwrap, &[]),
